@@ -16,6 +16,7 @@ BlixardError
 │   │   ├── InvalidTransition   the job's state machine refuses
 │   │   ├── SandboxEnded        a sandbox has ended and cannot be resumed
 │   │   ├── StepChanged         a job makes other durable steps than in an earlier attempt
+│   │   ├── StreamRestarted     values that a reader has received were withdrawn
 │   │   └── IdTaken             the id belongs to a different job
 │   ├── QuotaExceeded           the namespace has used up a quota
 │   ├── Unauthenticated         no valid token
@@ -361,6 +362,12 @@ class StepChanged(Conflict):
 
     code = "step_changed"
     __blixard_retryable__ = False
+
+
+class StreamRestarted(Conflict):
+    """A job's stream no longer has some values that the reader has received, so it must be read from the start."""
+
+    code = "stream_restarted"
 
 
 class IdTaken(Conflict):

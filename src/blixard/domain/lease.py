@@ -99,6 +99,8 @@ class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """A server of 0.9 omits it."""
     types: str | None = None
     """The types that are stored beside the arguments."""
+    has_emitted: bool = False
+    """Whether earlier attempts have left emitted values, which a replay must keep or withdraw."""
 
     @property
     def scheduled_for(self) -> str:

@@ -63,8 +63,8 @@ def _get_task() -> asyncio.Task[Any] | None:
 
 def _blocks_its_thread(task: asyncio.Task[Any]) -> bool:
     """Return whether ``run_until_complete`` waits for the task. Nothing public says so, and False is always safe."""
-    first = next(iter(getattr(task, "_callbacks", None) or ()), (None,))[0]
-    return getattr(first, "__name__", "") == "_run_until_complete_cb"
+    callbacks = getattr(task, "_callbacks", None) or ()
+    return any(getattr(callback, "__name__", "") == "_run_until_complete_cb" for callback, _ in callbacks)
 
 
 class Call(msgspec.Struct):

@@ -7,15 +7,12 @@ from __future__ import annotations
 
 from typing import Any  # jobs yield arbitrary values
 
-import msgspec
-
 from blixard.domain.job_io.job_call import YieldedValue
-from blixard.domain.values.converters import NotCarried
-from blixard.domain.values.typed_json import find_types
+from blixard.domain.job_io.stream import YIELD_CALL
 from blixard.domain.values.typed_values import ValueCodec
-from blixard.errors import ValueRefused
-from blixard.job.context import get_checkpoints
+from blixard.job.context import JobContext, get_steps
 from blixard.job.current import current_job
+from blixard.job.emitting import encode_value
 
 
 def drain(values: Any, codec: ValueCodec) -> Any:
@@ -24,15 +21,13 @@ def drain(values: Any, codec: ValueCodec) -> Any:
     Propagates the generator's exceptions. Raises ``LimitExceeded`` if the values exceed a limit.
     """
     job = current_job()
-    checkpoints = get_checkpoints(job)
     try:
         while True:
             try:
                 value = next(values)
             except StopIteration as end:
                 return end.value
-            job.ask("yield", _encode(checkpoints.locate_value(), value, codec))
-            checkpoints.count_value()
+            job.ask(YIELD_CALL, _encode(job, value, codec))
     finally:
         values.close()
 
@@ -40,18 +35,13 @@ def drain(values: Any, codec: ValueCodec) -> Any:
 async def drain_async(values: Any, codec: ValueCodec) -> None:
     """Store each value that an asynchronous generator yields. Raises the same errors as ``drain``."""
     job = current_job()
-    checkpoints = get_checkpoints(job)
     try:
         async for value in values:
-            await job.ask_async("yield", _encode(checkpoints.locate_value(), value, codec))
-            checkpoints.count_value()
+            await job.ask_async(YIELD_CALL, _encode(job, value, codec))
     finally:
         await values.aclose()
 
 
-def _encode(position: int, value: object, codec: ValueCodec) -> YieldedValue:
-    try:
-        data = codec.write(value, is_output=True)
-    except NotCarried as error:
-        raise ValueRefused(f"the yielded value cannot be serialized: {error}", field="value", hint=error.hint) from None
-    return YieldedValue(position, msgspec.Raw(data), find_types(data))
+def _encode(job: JobContext, value: object, codec: ValueCodec) -> YieldedValue:
+    encoded = encode_value(value, codec)
+    return YieldedValue(get_steps(job).stream.take_position(), encoded.value, encoded.types)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast  # Jobs yield arbitrary values.
@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast  # Jobs yield arbi
 import msgspec
 
 from blixard.client.downloads import artifact_path, download
+from blixard.client.streams import StreamCursor
 from blixard.domain.artifact import Artifact
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import check_loadable
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.typed_json import attach_types, find_types
+from blixard.errors import StreamRestarted
 from blixard.local_paths import parse_local_path
 from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
@@ -30,6 +32,7 @@ from blixard.sdk.values import decode_result, decode_yielded, encode_signal
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
     from blixard.client.blocking import Client
+    from blixard.domain.values.converters import Converter
 
 STREAM_WAIT_SECONDS = 30.0
 R_co = TypeVar("R_co", covariant=True)
@@ -219,36 +222,44 @@ class JobHandle(Parent, Generic[R_co]):
         data = encode_signal(value, self._encoding)
         self.client.signal(self.id, SignalRequest(name=name, value=msgspec.Raw(data), key=key, types=find_types(data)))
 
-    def _decode_page(self, page: StreamPage) -> Iterator[Any]:
+    def _decode_page(self, page: StreamPage, returns: Converter | None) -> Iterator[Any]:
         for index, value in enumerate(page.values):
-            yield decode_yielded(self._encoding, attach_types(bytes(value), page.types.get(index)), self.function)
+            data = attach_types(bytes(value), page.types.get(index))
+            yield decode_yielded(self._encoding, data, self.function, returns)
 
-    def stream(self) -> Iterator[Any]:
-        """Yield the values of a generator job as they arrive. If the job fails, raise the same errors as ``result``.
+    def stream(self, *, on_restart: Callable[[], object] | None = None, returns: object = None) -> Iterator[Any]:
+        """Yield the values that the job yields or emits, as they arrive. If it fails, raise the errors of ``result``.
 
-        After a retry, the stream continues from the position it had reached, so a generator with retries must yield the
-        same values in every attempt.
+        If a retry withdraws a value that was already yielded, raise ``StreamRestarted``. With ``on_restart``, call it
+        instead, and start again with the values that hold. ``returns`` is the type of the values, as in ``wait_for``.
         """
-        after = 0
-        while True:
-            page = self.client.stream(self.id, after=after, wait=STREAM_WAIT_SECONDS)
-            yield from self._decode_page(page)
-            after = page.position
-            if page.ended:
-                self.result()
-                return
+        cursor, converter = StreamCursor(on_restart), _parse_returns(returns)
+        while not cursor.has_ended:
+            try:
+                page = self.client.stream(self.id, after=cursor.after, since=cursor.since, wait=STREAM_WAIT_SECONDS)
+            except StreamRestarted as error:
+                cursor.restart(error)
+                continue
+            cursor.advance(page)
+            yield from self._decode_page(page, converter)
+        self.result()
 
-    async def stream_async(self) -> AsyncIterator[Any]:
-        """Asynchronous version of ``stream``, for use with ``async for``."""
-        after = 0
-        while True:
-            page = await self.client.call_async(partial(_stream_page, job_id=self.id, after=after))
-            for value in self._decode_page(page):
+    async def stream_async(
+        self, *, on_restart: Callable[[], object] | None = None, returns: object = None
+    ) -> AsyncIterator[Any]:
+        """Asynchronous version of ``stream``, for use with ``async for``. ``on_restart`` may be asynchronous."""
+        cursor, converter = StreamCursor(on_restart), _parse_returns(returns)
+        while not cursor.has_ended:
+            try:
+                page = await self.client.call_async(partial(_stream_page, job_id=self.id, cursor=cursor))
+            except StreamRestarted as error:
+                if isinstance(restarting := cursor.restart(error), Awaitable):
+                    await restarting
+                continue
+            cursor.advance(page)
+            for value in self._decode_page(page, converter):
                 yield value
-            after = page.position
-            if page.ended:
-                await self.result_async()
-                return
+        await self.result_async()
 
     def published(self, key: str, *, wait: float = 0.0, returns: object = None) -> Any:
         """Return the value that the job has last published under ``key``, or None if there is none.
@@ -278,5 +289,11 @@ class JobHandle(Parent, Generic[R_co]):
         return self.client.why(self.id)
 
 
-async def _stream_page(client: AsyncClient, *, job_id: str, after: int) -> StreamPage:
-    return await client.stream(job_id, after=after, wait=STREAM_WAIT_SECONDS)
+async def _stream_page(client: AsyncClient, *, job_id: str, cursor: StreamCursor) -> StreamPage:
+    return await client.stream(job_id, after=cursor.after, since=cursor.since, wait=STREAM_WAIT_SECONDS)
+
+
+def _parse_returns(returns: object) -> Converter | None:
+    from blixard.job.step_values import parse_returns  # Imported lazily: few programs read streams.
+
+    return parse_returns(returns)

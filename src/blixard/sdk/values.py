@@ -11,7 +11,7 @@ import msgspec
 from blixard.domain.payload import Encoding, get_spec_encoding
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES
 from blixard.domain.rules.run_age import RunAge
-from blixard.domain.values.converters import NotCarried
+from blixard.domain.values.converters import Converter, NotCarried
 from blixard.domain.values.encodings import read_value, suggest_replacement, write_value
 from blixard.domain.values.json_text import encode_if_plain
 from blixard.domain.values.typed_json import find_types
@@ -142,13 +142,22 @@ def decode_result(encoding: Encoding | None, data: bytes | None, function: Funct
     return None if data == b"null" else _read(codec.result, data, "the result", function)
 
 
-def decode_yielded(encoding: Encoding | None, data: bytes, function: Function | None) -> object:
-    """Decode a yielded value, which is JSON in every encoding. Raises ``ValueRefused`` like ``decode_result``."""
-    codec = None if encoding is _JSON else find_codec(_TYPED if encoding is _TYPED else None, function)
-    return _decode_json(data) if codec is None else _read(codec.yielded, data, "a yielded value", function)
+def decode_yielded(
+    encoding: Encoding | None, data: bytes, function: Function | None, returns: Converter | None = None
+) -> object:
+    """Decode a stream's value, which is JSON in every encoding. Raises ``ValueRefused`` like ``decode_result``."""
+    if returns is not None:
+        from blixard.domain.values.typed_values import ValueCodec  # Imported lazily: most values are plain.
+
+        codec = ValueCodec(lambda: returns, is_inline=True, keeps_types=encoding is not _JSON)
+    elif encoding is not _JSON and (found := find_codec(_TYPED if encoding is _TYPED else None, function)):
+        codec = found.yielded
+    else:
+        return _decode_json(data)
+    return _read(codec, data, "a value of the stream", function, hint="pass its type, as in stream(returns=Chunk)")
 
 
-def _read(codec: ValueCodec, data: bytes, subject: str, function: Function | None) -> object:
+def _read(codec: ValueCodec, data: bytes, subject: str, function: Function | None, hint: str = "") -> object:
     try:
         return codec.read(data)
     except NotCarried as error:
@@ -156,7 +165,8 @@ def _read(codec: ValueCodec, data: bytes, subject: str, function: Function | Non
         remedy = "use the function's own handle, f.handle(id)"
         if function is not None:
             remedy = error.hint or "the function has changed since the job ran"
-        raise ValueRefused(f"{subject} cannot be read: {error}", hint=f"{remedy}; {plain}") from None
+        remedies = "; ".join(filter(None, (hint, remedy, plain)))
+        raise ValueRefused(f"{subject} cannot be read: {error}", hint=remedies) from None
 
 
 def decode_arguments(

@@ -14,8 +14,9 @@ app = CommandGroup()
 
 
 @app.command(
-    help="Stream all values that a generator job yields, one JSON value per line. Exits with the job's exit code when "
-    "the job finishes.",
+    help="Stream all values that a job yields or emits, one JSON value per line. Exits with the job's exit code when "
+    "the job finishes. If a retry withdraws a printed value, the stream starts again on a terminal, and the command "
+    "fails otherwise.",
     epilog=examples("stream last", "stream job_01jd… | jq .price"),
 )
 def stream(ctx: Context, job_id: Id) -> int:

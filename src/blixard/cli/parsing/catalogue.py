@@ -25,7 +25,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "job": ("jobs", _INSPECT, "Show the details of a job."),
     "logs": ("jobs", _INSPECT, "Show or follow the output of a job."),
     "wait": ("wait", _INSPECT, "Wait for jobs to finish."),
-    "stream": ("stream", _INSPECT, "Stream the values that a generator job yields."),
+    "stream": ("stream", _INSPECT, "Stream the values that a job yields or emits."),
     "signal": ("signal", _INSPECT, "Send a signal to a job."),
     "artifacts": ("artifacts", _INSPECT, "List or download a job's output files."),
     "events": ("events", _INSPECT, "Show or follow job events."),

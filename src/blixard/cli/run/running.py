@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from blixard.cli.output import note, print_line
 from blixard.cli.run.follow import LOG_WAIT_SECONDS, PAUSE_SECONDS, LogFollower
 from blixard.cli.streams import OutputClosed, write_error, write_out
 from blixard.client.results import EXPLAIN_AFTER_SECONDS, describe_outcome, is_cancelled
+from blixard.client.streams import StreamCursor
 from blixard.domain.artifact import WORK_PREFIX
 from blixard.domain.image import BUILDING_IMAGE
 from blixard.domain.outcome import OutcomeKind
@@ -20,7 +22,16 @@ from blixard.domain.rules.limits import MIB
 from blixard.domain.spec import MAX_OUTPUT_BYTES
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import format_duration, plural
-from blixard.errors import BlixardError, Conflict, Forbidden, NotSupportedHere, StoreGone, StorePaused, Unavailable
+from blixard.errors import (
+    BlixardError,
+    Conflict,
+    Forbidden,
+    NotSupportedHere,
+    StoreGone,
+    StorePaused,
+    StreamRestarted,
+    Unavailable,
+)
 from blixard.protocol.jobs import JobResult, LogEntry, ProgressView
 
 if TYPE_CHECKING:
@@ -230,13 +241,24 @@ def _build_step(progress: ProgressView) -> tuple[str, float]:
 
 
 async def print_stream(client: AsyncClient, job_id: str) -> None:
-    """Print every value that a job yields as a JSON line, until the job finishes."""
-    after, finished = 0, False
-    while not finished:
-        page = await client.stream(job_id, after=after, wait=LOG_WAIT_SECONDS)
+    """Print each value of a job's stream as a JSON line, until the job finishes.
+
+    A terminal shows a restart. A program that reads the lines could not tell, so it gets ``StreamRestarted``.
+    """
+    cursor = StreamCursor(_show_restart if sys.stdout.isatty() else None)
+    while not cursor.has_ended:
+        try:
+            page = await client.stream(job_id, after=cursor.after, since=cursor.since, wait=LOG_WAIT_SECONDS)
+        except StreamRestarted as error:
+            cursor.restart(StreamRestarted(error.message, hint=f"discard them, and run `blixard stream {job_id}`"))
+            continue
+        cursor.advance(page)
         for value in page.values:
             print_line(bytes(value).decode())
-        after, finished = page.position, page.ended
+
+
+def _show_restart() -> None:
+    print_line("-- The job has withdrawn some of the values above. The stream starts again. --")
 
 
 async def print_large_result(client: AsyncClient, result: JobResult) -> None:

@@ -98,6 +98,7 @@ class Execution(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_metadata: str | None = None
     """The checkpoint's ``CheckpointMetadata`` as JSON."""
     age: RunAge = RunAge.CURRENT
+    has_emitted: bool = False
 
     @property
     def attempt(self) -> int:

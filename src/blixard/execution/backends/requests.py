@@ -67,6 +67,7 @@ def build_executor_call(number: int, execution: Execution, *, places_inputs: boo
         execution.headers,
         bool(execution.checkpoint or execution.checkpoint_metadata),
         execution.age,
+        execution.has_emitted,
     )
 
 

@@ -244,6 +244,7 @@ class AttemptRunner:
             checkpoint=claim.checkpoint,
             checkpoint_metadata=claim.checkpoint_metadata,
             age=claim.age,
+            has_emitted=claim.has_emitted,
         )
 
     async def _execute_with_input(self, backend: ExecutionBackend, execution: Execution, held: HeldAttempt) -> Outcome:

@@ -19,6 +19,7 @@ from blixard.execution.backends.contract import BulkBackend, ExecutionBackend, M
 from blixard.execution.backends.masking import Masker
 from blixard.execution.worker.durations import JobDurations
 from blixard.execution.worker.step_parts import StepParts
+from blixard.execution.worker.stream_buffer import StreamBuffer
 
 _NO_SECRETS: Mapping[str, str] = MappingProxyType({})
 
@@ -105,6 +106,7 @@ class HeldAttempt:
         "started_at",
         "step_parts",
         "stop_reason",
+        "stream",
         "transfer",
         "waits_for_space",
         "warnings",
@@ -137,6 +139,7 @@ class HeldAttempt:
         self.calls: dict[asyncio.Task[None], JobCall] | None = None
         """The job's calls that are still in flight."""
         self.step_parts: StepParts | None = None
+        self.stream: StreamBuffer | None = None
         self.warnings = 0
         """The number of invalid calls from the job, used to cap the warnings logged."""
         self.secrets: dict[str, str] = {}

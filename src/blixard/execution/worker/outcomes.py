@@ -9,9 +9,10 @@ from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_CALL_BYTES, MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
 from blixard.domain.text.quantities import format_duration
 from blixard.domain.values.json_depth import is_too_deep
-from blixard.errors import BlixardError, CallerError
+from blixard.errors import BlixardError, CallerError, InvalidRequest
 from blixard.execution.backends.outcomes import TIMED_OUT_EXIT_CODE, TOO_DEEP
 from blixard.execution.worker.held import HeldAttempt
+from blixard.execution.worker.stream_buffer import StreamBuffer
 from blixard.upgrade_guard import OUTDATED
 
 REPORT_REFUSED = "ReportRefused"
@@ -76,6 +77,15 @@ def check_result_depth(outcome: Outcome) -> Outcome:
     if outcome.result is None or len(outcome.result) > MAX_INLINE_RESULT_BYTES or not is_too_deep(outcome.result):
         return outcome
     return msgspec.structs.replace(outcome, kind=OutcomeKind.FAILED, result=None, error=TOO_DEEP)
+
+
+def check_stream(outcome: Outcome, stream: StreamBuffer | None) -> Outcome:
+    """Return the outcome, or a failure if the attempt has ended normally although a value of its stream was refused."""
+    error = None if stream is None else stream.error
+    if error is None or outcome.kind not in {OutcomeKind.COMPLETED, OutcomeKind.SUSPENDED}:
+        return outcome
+    refusal = _to_attempt_error(error, retryable=not isinstance(error, InvalidRequest))
+    return msgspec.structs.replace(outcome, kind=OutcomeKind.FAILED, exit_code=1, result=None, error=refusal)
 
 
 def rejected_report_outcome(error: Exception) -> Outcome:

@@ -447,7 +447,7 @@ class InputReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 
 
 class StreamPage(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaults=True):
-    """Values yielded by a generator's latest attempt. Continue at ``position``; ``ended`` marks the final page."""
+    """Values of a job's stream. Continue at ``position`` and with ``since``; ``ended`` marks the final page."""
 
     id: str
     attempt: int
@@ -456,6 +456,8 @@ class StreamPage(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defau
     ended: bool
     types: dict[int, str] = {}
     """The Python types of the values that have some, by their index in ``values``."""
+    since: int = 0
+    """The position of a withdrawal that these values already reflect, or 0."""
 
     @property
     def has_news(self) -> bool:
@@ -573,9 +575,10 @@ class LogsQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class StreamQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Read yielded values from position ``after``, waiting up to ``wait`` seconds (at most 60) for one."""
+    """Pass the previous page's ``position`` and ``since``. Waits up to ``wait`` seconds (at most 60) for a value."""
 
     after: Position = 0
+    since: Position = 0
     wait: float = 0.0
 
 

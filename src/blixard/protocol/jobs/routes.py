@@ -197,7 +197,7 @@ INPUT = Route(
 )
 STREAM = Route(
     name="stream",
-    summary="Read a generator's yielded values, optionally waiting for more",
+    summary="Read a job's stream as JSON, or as server-sent events with Accept: text/event-stream",
     method="GET",
     path="/jobs/{job_id}/stream",
     request=NOTHING,

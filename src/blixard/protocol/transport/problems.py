@@ -78,6 +78,7 @@ TABLE: tuple[ErrorMapping, ...] = (
     ErrorMapping(errors.SandboxEnded, 409),
     ErrorMapping(errors.InvalidTransition, 409, ("job_id", "state", "wanted")),
     ErrorMapping(errors.StepChanged, 409),
+    ErrorMapping(errors.StreamRestarted, 409),
     ErrorMapping(errors.IdTaken, 409, ("job_id",)),
     ErrorMapping(errors.QuotaExceeded, 429, ("quota",), ("used", "allowed", "retry_after")),
     ErrorMapping(errors.Unauthenticated, 401),

@@ -77,13 +77,15 @@ class OutboxHandle(JobHandle[R_co]):
         await self._wait_for_relay_async(timeout)
         return await super().result_async(_get_remaining(started, timeout))
 
-    def stream(self) -> Iterator[Any]:
+    def stream(self, *, on_restart: Callable[[], object] | None = None, returns: object = None) -> Iterator[Any]:
         self._wait_for_relay(None)
-        yield from super().stream()
+        yield from super().stream(on_restart=on_restart, returns=returns)
 
-    async def stream_async(self) -> AsyncIterator[Any]:
+    async def stream_async(
+        self, *, on_restart: Callable[[], object] | None = None, returns: object = None
+    ) -> AsyncIterator[Any]:
         await self._wait_for_relay_async(None)
-        async for value in super().stream_async():
+        async for value in super().stream_async(on_restart=on_restart, returns=returns):
             yield value
 
     def published(self, key: str, *, wait: float = 0.0, returns: object = None) -> Any:

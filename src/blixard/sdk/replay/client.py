@@ -248,8 +248,8 @@ class WorkflowClient(AsyncClient):
             hashlib.sha256(call).hexdigest(), f"signal({request.name[:80]!r})", send, SignalReply
         )
 
-    async def stream(self, job_id: str, *, after: int = 0, wait: float = 0.0) -> StreamPage:
-        del job_id, after, wait
+    async def stream(self, job_id: str, *, after: int = 0, since: int = 0, wait: float = 0.0) -> StreamPage:
+        del job_id, after, since, wait
         raise unsupported_feature_error("stream")
 
     async def published(

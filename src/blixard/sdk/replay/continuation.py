@@ -19,7 +19,7 @@ class ContinuedAsNew(BaseException):
 def encode_continuation(name: str, encoding: Encoding, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
     """Encode the next call of the workflow ``module:qualname``. Raises ``InvalidRequest``."""
     function = find_function(name)
-    # A generator's values are numbered from the start of each call, so a stream would skip the next history's.
+    # A generator cannot continue under release 0.9, which numbers its values from the start of each call.
     if function is None or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidRequest(
             "a script or generator cannot continue as new", hint="use a plain function with @app.job(workflow=True)"

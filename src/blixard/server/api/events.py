@@ -47,7 +47,7 @@ async def stream(call: HttpCall[None]) -> Response:
     position = await call.plane.events.start_position(
         call.namespace, where, query.after if after is None else after, follow=query.follow
     )
-    return EventStreamResponse(call, where, position, follow=query.follow)
+    return EventsResponse(_EventReader(call, where, position, follow=query.follow).iter_chunks())
 
 
 def _last_event_id(call: HttpCall[None]) -> int | None:
@@ -59,17 +59,14 @@ def _last_event_id(call: HttpCall[None]) -> int | None:
     return int(text)
 
 
-class EventStreamResponse(Response):
-    """Streams events until the client disconnects, the server stops or, without ``follow``, all have been sent."""
+class EventsResponse(Response):
+    """Sends server-sent events until they end or the client disconnects."""
 
-    __slots__ = ("_call", "_follow", "_position", "_where")
+    __slots__ = ("_events",)
 
-    def __init__(self, call: HttpCall[None], where: EventFilter, position: int, *, follow: bool) -> None:
+    def __init__(self, events: AsyncIterator[bytes]) -> None:
         super().__init__(200)
-        self._call = call
-        self._where = where
-        self._position = position
-        self._follow = follow
+        self._events = events
 
     async def __call__(self, scope: HTTPScope, receive: Receive, send: Send) -> None:
         start: ResponseStart = {"type": "http.response.start", "status": 200, "headers": list(_HEADERS)}
@@ -78,13 +75,23 @@ class EventStreamResponse(Response):
             await send({"type": "http.response.body", "body": b"", "more_body": False})
             return
         try:
-            if not await send_all(self._iter_chunks(), receive, send):
+            if not await send_all(self._events, receive, send):
                 return
         except ClientDisconnected:
             return  # The server closes the connection when a response is left incomplete.
         await send({"type": "http.response.body", "body": b"", "more_body": False})
 
-    async def _iter_chunks(self) -> AsyncIterator[bytes]:
+
+class _EventReader:
+    """Reads events until the server stops or, without ``follow``, all have been sent."""
+
+    def __init__(self, call: HttpCall[None], where: EventFilter, position: int, *, follow: bool) -> None:
+        self._call = call
+        self._where = where
+        self._position = position
+        self._follow = follow
+
+    async def iter_chunks(self) -> AsyncIterator[bytes]:
         events = self._call.plane.events
         try:
             with events.track_follower():
@@ -96,14 +103,14 @@ class EventStreamResponse(Response):
                     self._position = page.position
                     yield _encode(page)
                     if not self._follow and not page.more:
-                        yield _encode_notice("end", {"reason": "that was all"})
+                        yield encode_notice("end", {"reason": "that was all"})
                         return
                     if self._call.is_stopping:
-                        yield _encode_notice("end", {"reason": "the server is stopping", "more": not self._follow})
+                        yield encode_notice("end", {"reason": "the server is stopping", "more": not self._follow})
                         return
                     await asyncio.sleep(BATCH_SECONDS)
         except (EventsGone, Unavailable) as error:
-            yield _encode_notice("error", problem_from_error(error))
+            yield encode_notice("error", problem_from_error(error))
 
     async def _next_page(self) -> EventPage:
         async def poll(seconds: float) -> EventPage:
@@ -123,7 +130,7 @@ def _encode(page: EventPage) -> bytes:
     return b"".join([*parts, b": heartbeat\nid: %d\n\n" % page.position])
 
 
-def _encode_notice(kind: str, data: object) -> bytes:
+def encode_notice(kind: str, data: object) -> bytes:
     return b"event: %s\ndata: %s\n\n" % (kind.encode(), _encoder.encode(data))
 
 

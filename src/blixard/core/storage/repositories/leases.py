@@ -113,6 +113,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         checkpoint_metadata,
         age,
         types,
+        has_emitted,
     ) = row
     return ClaimedJob(
         ref=AttemptRef(namespace, job_id, attempt),
@@ -130,6 +131,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         checkpoint_metadata=checkpoint_metadata,
         age=_AGES[age],
         types=types,
+        has_emitted=bool(has_emitted),
     )
 
 

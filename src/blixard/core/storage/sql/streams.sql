@@ -1,65 +1,58 @@
--- name: add_stream_value
--- Store a yielded value of an attempt at one position, if the session holds it, all earlier ones exist, and there is room. An existing one stays.
-INSERT INTO stream_values (job, attempt, position, value, types, total)
-SELECT seq, attempt, :position, :value, :types, before + :size FROM (
-    SELECT jobs.seq, jobs.attempt, iif(:position = 0, 0, (
-        SELECT b.total FROM stream_values AS b WHERE b.job = jobs.seq AND b.attempt = jobs.attempt AND b.position = :position - 1
-    )) AS before
-    FROM jobs
-    WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
-        AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
-        AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
-)
-WHERE before + :size <= :most
-ON CONFLICT (job, attempt, position) DO NOTHING
-RETURNING position;
+-- list: is_held
+-- Whether the session holds the attempt `ref`, which is [namespace, id, attempt], of the row of `jobs`.
+jobs.namespace = ref ->> 0 AND jobs.id = ref ->> 1 AND jobs.attempt = ref ->> 2
+    AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
+    AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
 
--- name: remove_old_stream_values
--- Remove the values of earlier attempts, except those that the job's checkpoint keeps.
-DELETE FROM stream_values WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND attempt < :attempt
-    AND NOT EXISTS (
-        SELECT 1 FROM job_checkpoints AS c
-        WHERE c.job = stream_values.job AND c.stream_attempt = stream_values.attempt AND c.stream_length > stream_values.position
+-- name: change_streams
+-- Apply :changes, which is [[ref, number, kind, owner, position, items], …], in order, to the attempts that the session holds.
+INSERT INTO change_stream
+SELECT jobs.seq, jobs.attempt, change ->> 1, change ->> 2, change ->> 3, change ->> 4, change ->> 5, :most_values, :most_bytes
+FROM (SELECT value AS change, value ->> 0 AS ref FROM json_each(:changes)) CROSS JOIN jobs WHERE {is_held};
+
+-- name: check_streams
+-- The indexes of the attempts in :refs that the session holds, and whether each has met a limit of its stream.
+-- local
+SELECT key, EXISTS (SELECT 1 FROM job_streams AS s WHERE s.job = jobs.seq AND s.attempt = jobs.attempt AND s.is_full)
+FROM (SELECT key, value AS ref FROM json_each(:refs)) CROSS JOIN jobs WHERE {is_held};
+
+-- name: read_stream
+-- From one snapshot: a row with the last number, the last withdrawal, whether a reader at :after must restart, and the last value,
+-- followed by the number, JSON and types of the next values. The last of them begins within :bytes of the first.
+WITH stream AS (SELECT s.* FROM jobs CROSS JOIN job_streams AS s ON s.job = jobs.seq WHERE jobs.namespace = :namespace AND jobs.id = :id)
+SELECT 0, last, coalesce((SELECT max(w.seq) FROM stream_withdrawals AS w WHERE w.job = stream.job), 0),
+    (:after > 0 AND :after < trimmed_to) OR EXISTS (
+        SELECT 1 FROM stream_withdrawals AS w WHERE w.job = stream.job AND w.seq > max(:after, :since) AND w.first <= :after
+    ),
+    (SELECT max(e.seq) FROM stream_entries AS e WHERE e.job = stream.job)
+FROM stream
+UNION ALL
+SELECT e.seq, e.value, e.types, NULL, NULL FROM stream CROSS JOIN stream_entries AS e ON e.job = stream.job
+WHERE e.seq IN (
+    SELECT seq FROM (
+        SELECT n.seq, n.total - n.size AS start FROM stream_entries AS n
+        WHERE n.job = (SELECT job FROM stream) AND n.seq > :after ORDER BY n.seq LIMIT :limit
     )
-RETURNING position;
-
--- name: list_stream_values
--- Yielded values of an attempt from one position on.
-SELECT v.value, v.types FROM jobs CROSS JOIN stream_values AS v ON v.job = jobs.seq AND v.attempt = :attempt AND v.position >= :after
-WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY v.position LIMIT :limit;
-
--- name: measure_checkpoint_stream
--- How many values remain of the earlier attempt from which a job's checkpoint keeps values, or NULL.
-SELECT (SELECT max(v.position) + 1 FROM stream_values AS v WHERE v.job = c.job AND v.attempt = c.stream_attempt)
-FROM jobs CROSS JOIN job_checkpoints AS c ON c.job = jobs.seq
-WHERE jobs.namespace = :namespace AND jobs.id = :id AND c.stream_attempt < :attempt;
-
--- list: resuming_job
--- The job, if the session holds the attempt.
-(
-    SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id AND jobs.attempt = :attempt
-        AND +session = :session AND +state IN ('claimed', 'in_progress')
-        AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
+    WHERE start < :bytes + (
+        SELECT f.total - f.size FROM stream_entries AS f WHERE f.job = (SELECT job FROM stream) AND f.seq > :after ORDER BY f.seq LIMIT 1
+    )
 )
+ORDER BY 1;
 
--- name: move_checkpoint_stream
--- Give an attempt the values that the job's checkpoint keeps. They replace those that it has yielded again.
-UPDATE OR REPLACE stream_values SET attempt = :attempt
-WHERE job = {resuming_job}
-    AND attempt = (SELECT c.stream_attempt FROM job_checkpoints AS c WHERE c.job = {resuming_job})
-    AND position < (SELECT c.stream_length FROM job_checkpoints AS c WHERE c.job = {resuming_job});
-
--- name: set_checkpoint_stream
--- Record which attempt has the values that the job's checkpoint keeps.
-UPDATE job_checkpoints SET stream_attempt = :attempt WHERE job = {resuming_job};
+-- name: count_yielded_values
+-- The number of a job's own values, if it has a checkpoint and has only yielded.
+SELECT max(e.position) + 1
+FROM jobs CROSS JOIN job_checkpoints AS c ON c.job = jobs.seq CROSS JOIN job_streams AS s ON s.job = jobs.seq
+CROSS JOIN stream_entries AS e INDEXED BY stream_entries_by_owner ON e.job = jobs.seq AND e.owner = ''
+WHERE jobs.namespace = :namespace AND jobs.id = :id AND NOT s.has_emitted;
 
 -- name: find_advanced_streams
--- :readers is [[namespace, id, attempt, position], …]. The indexes of those whose attempt has that value, or is not running.
+-- :readers is [[namespace, id, attempt, position], …]. The indexes of those whose stream goes further, or whose attempt is not running.
 -- local
 SELECT wanted.key FROM json_each(:readers) AS wanted
 WHERE NOT EXISTS (
     SELECT 1 FROM jobs
     WHERE jobs.namespace = wanted.value ->> 0 AND jobs.id = wanted.value ->> 1 AND jobs.attempt = wanted.value ->> 2
         AND +jobs.state IN ('claimed', 'in_progress')
-        AND NOT EXISTS (SELECT 1 FROM stream_values AS v WHERE v.job = jobs.seq AND v.attempt = jobs.attempt AND v.position >= wanted.value ->> 3)
+        AND NOT EXISTS (SELECT 1 FROM job_streams AS s WHERE s.job = jobs.seq AND s.last > wanted.value ->> 3)
 );

@@ -50,6 +50,7 @@ def make_job_info(namespace: str, call: ExecutorCall, task: CallSpec, started_at
         scheduled_for=call.scheduled_for,
         headers=call.headers,
         age=call.age,
+        has_emitted=call.has_emitted,
     )
 
 

@@ -70,6 +70,7 @@ class ExecutorCall(msgspec.Struct, frozen=True, array_like=True):
     headers: dict[str, str] | None = None
     has_checkpoint: bool = False
     age: RunAge = RunAge.CURRENT
+    has_emitted: bool = False
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True):

@@ -16,6 +16,7 @@ _PER_ATTEMPT = frozenset(
     {
         *("ref", "arguments", "inputs", "blobs", "stdin", "single_use", "output", "must_wait"),
         *("unstarted_claims", "lost", "scheduled_for", "headers", "checkpoint", "checkpoint_metadata", "age"),
+        "has_emitted",
     }
 )
 _PER_CALL = frozenset(

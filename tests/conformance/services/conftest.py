@@ -25,6 +25,7 @@ STORES = (
 ON_EVERY_STORE = {
     "test_slices.py",
     "test_sequence_model.py",
+    "test_stream_model.py",
     "test_job_life.py",
     "test_leases.py",
     "test_pruned_specs.py",

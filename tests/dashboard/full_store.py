@@ -22,8 +22,9 @@ from blixard.domain.person import KnownPerson
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.protocol import routes
 from blixard.protocol.route import ROLE_SCOPES, AccessRole
-from blixard.sandboxes import messages
+from blixard.sandboxes import messages, programs
 from blixard.sandboxes.fleet.router import SandboxRouter
+from blixard.sandboxes.programs import Spool
 from blixard.server.dashboard.routing import PAGES
 from tests.dashboard.visitor import UI, Visitor
 from tests.support import memory_fleet
@@ -263,6 +264,10 @@ async def open_full_store(directory):
     async with contextlib.AsyncExitStack() as stack:
         for name in ("sync_file_system", "sync_path"):
             stack.enter_context(mock.patch(f"blixard.sandboxes.syncing.{name}"))
+        spools = stack.enter_context(contextlib.ExitStack())  # A worker that is killed leaves its programs' files open.
+        stack.enter_context(
+            mock.patch.object(programs, "Spool", lambda path: spools.enter_context(contextlib.closing(Spool(path))))
+        )
         receiver = await stack.enter_async_context(await asyncio.start_server(_accept_webhook, "127.0.0.1", 0))
         api = await stack.enter_async_context(open_api(directory, lease_seconds=600, **config))
         store = FullStore(api, f"http://127.0.0.1:{receiver.sockets[0].getsockname()[1]}/")
@@ -276,5 +281,3 @@ async def open_full_store(directory):
         await worker.connect()
         await _add_sandboxes(store)
         yield store
-        for sandbox in store.values["sandbox"]:  # This closes the files with their programs' output.
-            await api.trusted.delete(f"/sandboxes/{sandbox}", headers={"Blixard-Namespace": NAMESPACE})

@@ -236,6 +236,13 @@ async def test_a_limit_keeps_what_was_not_edited(api, user, path, page, end):
     assert (saved.url, "4 at a time, 5/s, bursts of up to 3, drops new jobs" in saved.text) == (shown.url, True)
 
 
+async def test_the_default_burst_follows_a_new_rate(api, user):
+    await ask(api, "PUT", "/limits/api", {"rate": "100/s"})
+    saved = await user.submit((await user.open("limits/api")).form("limits"), rate="2/s")
+    assert "bursts" not in saved.text
+    assert (await ask(api, "GET", "/limits"))[0]["rule"] == {"rate": "2/s", "burst": 2}
+
+
 async def test_a_new_value_leaves_a_credential_proxied(api, user):
     await ask(api, "PUT", "/secrets/openai", {"value": "first value", "host": "api.example.com", "header": "k: {}"})
     answer = await user.submit((await user.open("settings")).form("secrets"), name="openai", value="second value")
@@ -308,4 +315,5 @@ async def test_a_button_that_fails_shows_a_failure_on_its_page(api, user):
     )
     answer = await user.submit(form)
     assert (answer.status, 'class="said problem" role="alert"' in answer.response.text) == (409, True)
+    assert "data-live" not in answer.response.text  # Its links would be relative to another URL.
     assert answer.form("/cancel").url.endswith(f"/ui/jobs/{job}/cancel")

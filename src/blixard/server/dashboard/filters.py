@@ -16,6 +16,7 @@ from markupsafe import Markup, escape
 
 from blixard.domain.identifiers.short_ids import JOB_ID
 from blixard.domain.job_io.log import strip_ansi
+from blixard.domain.job_limits import LimitRule, parse_rate
 from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.schedule import CRON_ALIASES, Timing
 from blixard.domain.text.quantities import format_duration, format_size, plural
@@ -137,6 +138,11 @@ def editable_command(argv: Sequence[str]) -> Markup:
     return escape(shlex.join(argv))
 
 
+def own_burst(rule: LimitRule) -> int | None:
+    """Return a limit's burst, unless it is the default of its rate. A stored limit always has one."""
+    return rule.burst if rule.rate and rule.burst != parse_rate(rule.rate)[0] else None
+
+
 def word(text: str) -> str:
     """Quote a text as a single term for the filter box."""
     return msgspec.json.encode(text).decode()
@@ -193,6 +199,7 @@ FILTERS = {
     "editable": editable,
     "editable_command": editable_command,
     "version": get_version,
+    "own_burst": own_burst,
     "word": word,
     "sentence": sentence,
     "capital": capital,

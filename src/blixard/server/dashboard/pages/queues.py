@@ -9,6 +9,7 @@ from blixard.domain.quota import format_amount, iter_limits
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.server.api.http.response import Response
+from blixard.server.dashboard.filters import own_burst
 from blixard.server.dashboard.forms.versions import UNCHANGED, check_version
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
 
@@ -101,6 +102,6 @@ def read_rule(fields: dict[str, list[str]], old: LimitRule) -> LimitRule:
     return LimitRule(
         concurrency=int(concurrency) if concurrency else None,
         rate=rate or None,
-        burst=old.burst if rate else None,
+        burst=old.burst if rate == old.rate else own_burst(old) if rate else None,
         when_over=old.when_over if concurrency else WhenOver.QUEUE,
     )

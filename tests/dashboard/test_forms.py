@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from blixard.core.storage.repositories.teams.form_keys import FORM_KEY_SECONDS
 from blixard.errors import OutcomeUnknown, StoreUnavailable
 from blixard.server.dashboard.forms import once
 from tests.dashboard.visitor import Visitor
@@ -95,8 +94,8 @@ async def test_a_form_expires_before_its_key_is_forgotten(api, user, monkeypatch
     (job,) = await api.submit()
     form = (await user.open(f"jobs/{job}")).form("/rerun")
     await user.submit(form)
-    later = api.plane.clock.now() + (FORM_KEY_SECONDS + 1) * 1_000_000
-    await api.plane.form_keys.claim("another", "request", later)
+    later = api.plane.clock.now() + (once.FORM_KEY_SECONDS + 1) * 1_000_000
+    await api.plane.form_keys.claim("another", "request", later, once.FORM_KEY_SECONDS)
     assert list(api.plane.database._connections[0].execute("SELECT digest FROM form_keys")) == [("another",)]
     monkeypatch.setattr(once, "FORM_KEY_SECONDS", -1)
     assert "This form has expired" in (await user.submit(form)).text

@@ -41,6 +41,7 @@ from blixard.protocol.workers import JobCallRequest, LogBatch
 from blixard.sandboxes.fleet.placement import SandboxOffer
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
+from blixard.server.dashboard.forms.once import FORM_KEY_SECONDS
 from tests.conformance.services.worker import NAMESPACE, completed, failed, make_spec
 from tests.conformance.services.workflows.conftest import Rig
 from tests.conformance.services.workflows.jobs import echo
@@ -247,7 +248,7 @@ async def tokens_and_logins(year):
 @daily
 async def dashboard_form(year):
     digest = digest_of(year.word())
-    await year.plane.form_keys.claim(digest, "request", year.plane.clock.now())
+    await year.plane.form_keys.claim(digest, "request", year.plane.clock.now(), FORM_KEY_SECONDS)
     await year.plane.form_keys.answer(digest, "outcome")
 
 

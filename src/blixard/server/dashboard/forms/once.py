@@ -18,12 +18,13 @@ from collections.abc import Awaitable, Callable
 import msgspec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from blixard.core.storage.repositories.teams.form_keys import FORM_KEY_SECONDS
 from blixard.errors import CallerError, Conflict, OutcomeUnknown, Unavailable
 from blixard.server.api.http.response import Header, Response
 from blixard.server.dashboard.forms.markup import KEY
 from blixard.server.dashboard.page_request import PageRequest, get_first
 
+FORM_KEY_SECONDS = 30 * 86_400
+"""How long a key is remembered. An older form is refused, because it may have been sent already."""
 WAIT_SECONDS = 60
 """How long after the first request a repeated one waits for its outcome."""
 POLL_SECONDS = 0.05
@@ -65,7 +66,7 @@ async def run_once(request: PageRequest, act: Callable[[PageRequest], Awaitable[
     key = _Key(text)
     sent = (request.access.name, request.access.namespace, request.path, sorted(fields.items()))
     signature = key.sign(msgspec.json.encode(sent)).hex()
-    while not await plane.form_keys.claim(key.digest, signature, plane.clock.now()):
+    while not await plane.form_keys.claim(key.digest, signature, plane.clock.now(), FORM_KEY_SECONDS):
         if (response := await _wait_for_outcome(request, key, signature)) is not None:
             return response
     return await _act(request, key, act)

@@ -8,9 +8,6 @@ from blixard.core.storage.database import Params
 from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_text
 from blixard.core.storage.statements import Repository
 
-FORM_KEY_SECONDS = 30 * 86_400
-"""How long a key is remembered. An older form must be refused, because it may have been sent already."""
-
 
 class SentForm(msgspec.Struct, frozen=True):
     """``outcome`` is None while the action runs. ``claimed_at`` is in epoch microseconds."""
@@ -21,9 +18,9 @@ class SentForm(msgspec.Struct, frozen=True):
 
 
 class FormKeyRepository(Repository):
-    async def claim(self, digest: str, request: str, now: int) -> bool:
-        """Take a key, and return False if it is taken."""
-        old: Params = {"before": now - FORM_KEY_SECONDS * 1_000_000}
+    async def claim(self, digest: str, request: str, now: int, keep_seconds: int) -> bool:
+        """Take a key, and return False if it is taken. Keys that are older than ``keep_seconds`` are forgotten."""
+        old: Params = {"before": now - keep_seconds * 1_000_000}
         new: Params = {"digest": digest, "request": request, "now": now}
         changed = await self._database.transaction(
             [(self._sql["delete_old_form_keys"], old), (self._sql["claim_form_key"], new)]

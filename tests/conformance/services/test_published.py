@@ -8,6 +8,7 @@ import pytest
 from blixard.core.services.changes import FEW_WAITERS
 from blixard.core.services.jobs import published as service
 from blixard.core.storage.database import Statement
+from blixard.domain.quota import Quota
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_PUBLISHED_VALUE_BYTES
 from blixard.domain.rules.placement import RELEASED_LABELS
@@ -95,6 +96,16 @@ async def test_invalid_reads(plane, query):
     [job_id] = await submit(plane)
     with pytest.raises(InvalidRequest):
         await read(plane, job_id, **query)
+
+
+async def test_values_count_toward_the_storage_quota(plane, worker):
+    await submit(plane)
+    ref = await worker.claim_one()
+    for number in range(40):
+        await put(worker, ref, str(number % 20), "x" * 60_000, number)
+    await plane.quotas.set(NAMESPACE, NAMESPACE, Quota(storage_mb=100))
+    [view] = await plane.quotas.quotas(NAMESPACE)
+    assert view.used.storage_mb == 2
 
 
 async def test_values_are_removed_with_their_job(plane, worker):

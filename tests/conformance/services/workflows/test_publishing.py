@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import random
 from pathlib import Path
 
 import msgspec
@@ -324,6 +325,45 @@ async def test_a_skipped_unit_keeps_its_value(rig, stored):
     await rig.retry(failed.id)
     value_of(await rig.retry(failed.id))
     assert stored == ["starting", "plan", "search", "write"]
+
+
+def draw_program(rng, names, depth=0):
+    """Return a list of ``(operation, name, nested program)``."""
+    operations = rng.choices(["a", "a", "b", "wait", "fail", *["step"] * 2 * (depth < 2)], k=rng.randint(1, 6))
+    return [(each, next(names), draw_program(rng, names, depth + 1) if each == "step" else []) for each in operations]
+
+
+def list_published(program, key):
+    return [each for kind, name, nested in program for each in ([name] if kind == key else list_published(nested, key))]
+
+
+@any_job
+@pytest.mark.parametrize("is_changing", [False, True])
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(n, marks=pytest.mark.release) for n in range(5, 50))])
+async def test_drawn_programs(rig, stored, workflow, is_changing, seed):
+    """Whatever waits and failures interrupt a program, each key has the values of one uninterrupted run, in order."""
+    rng, names, failed = random.Random(seed), itertools.count(), set()
+    program = draw_program(rng, names) + draw_program(rng, names)
+
+    def interpret(part):
+        for operation, name, nested in part:
+            if operation == "step":
+                job().step(f"step {name}", lambda nested=nested: interpret(nested))
+            elif operation == "wait":
+                job().wait_for("next")
+            elif operation != "fail":
+                job().publish(operation, [name, job().attempt * is_changing])
+            elif name not in failed:
+                failed.add(name)
+                raise ValueError(name)
+
+    found = await rig.run(lambda: interpret(program), workflow=workflow)
+    while found.state != "completed":
+        assert found.state == "pending" or found.error.type == "ValueError", found.error
+        found = await (resume(rig, found.id) if found.state == "pending" else rig.retry(found.id))
+    for key in "ab":
+        expected = list_published(program, key)
+        assert list_changes([value for value in stored if value[0] in expected]) == expected
 
 
 async def test_a_workflow_cannot_read_a_child_s_values(rig):

@@ -467,6 +467,12 @@ def test_refused_before_the_start(body, function, message):
     assert not calls
 
 
+def test_subgraph_without_checkpoints_names_the_remedy(start_plain):
+    with pytest.raises(JobFailed, match="cannot run a subgraph with checkpointer=False"):
+        start_plain(chain(("sub", chain(make_node("a"))(checkpointer=False))), {"done": []}).result()
+    assert not calls
+
+
 def test_node_cannot_wait_for_a_signal(start_plain):
     with pytest.raises(JobFailed, match="a graph's node cannot suspend its job"):
         start_plain(chain(make_node("a", lambda: blixard.current_job().wait_for("yes"))), {"done": []}).result()
@@ -610,6 +616,19 @@ def test_text_of_finished_nodes_stays(start):
     assert (job.result(), "".join(job.stream())) == ("a b", "turn 1 turn 2 delegating a b ")
 
 
+def test_values_and_status_of_nodes_stay(start_plain):
+    def work(name):
+        job = blixard.current_job()
+        job.emit(name)
+        job.step("work", job.emit, f"step of {name}")
+        job.publish("status", name)
+        return fail_first_attempt() if name == "b" else name
+
+    job = start_plain(chain(*(make_node(name, lambda name=name: work(name)) for name in "abc")), {"done": []})
+    assert list(job.stream()) == [value for name in "abc" for value in (name, f"step of {name}")]
+    assert job.published("status") == "c"
+
+
 def test_text_is_emitted_only_when_asked(start_plain):
     assert list(start_plain(make_agent(), prompt("echo:a"), last_text).stream()) == []
 
@@ -625,8 +644,9 @@ def test_text_of_a_failed_call_is_withdrawn(start_plain):
     assert "".join(start_plain(build, prompt("echo:a"), bool, emit_text=True).stream()) == "turn 1 a "
 
 
-@pytest.mark.parametrize("checkpointer", [None, False])
-def test_text_of_a_subgraph_appears_once(start_plain, checkpointer):
+@pytest.mark.filterwarnings("ignore:`durability` has no effect")
+@pytest.mark.parametrize(("checkpointer", "durability"), [(None, None), (False, "exit")])
+def test_text_of_a_subgraph_appears_once(start_plain, checkpointer, durability):
     agent = make_agent()(checkpointer)
-    build = chain(make_node("outer", lambda: last_text(agent.invoke(prompt("echo:a; crash:b")))))
+    build = chain(make_node("outer", lambda: last_text(agent.invoke(prompt("echo:a; crash:b"), durability=durability))))
     assert "".join(start_plain(build, {"done": []}, emit_text=True).stream()) == "turn 1 turn 2 a b "

@@ -29,6 +29,7 @@ from blixard.domain.values.typed_values import ValueCodec
 from blixard.errors import InvalidRequest, ValueRefused
 from blixard.job.callers import is_own_caller
 from blixard.job.calls import JobCallSender
+from blixard.job.units import find_unit
 
 OWNERS_PER_CHANGE = 500
 _CURRENT: ContextVar[OwnerRun | None] = ContextVar("blixard owner of emitted values", default=None)
@@ -68,6 +69,9 @@ class JobStream:
 
     def emit(self, value: object, find_step_of_thread: Callable[[], int | None]) -> None:
         run = self._find_current()
+        if run is not None and (unit := find_unit()) is not None and run.key == _name_owner(unit.path):
+            unit.emit(value)
+            return
         if run is None and not is_own_caller():
             position = find_step_of_thread()
             run = None if position is None else self._running.get(name_step_owner(position))
@@ -95,8 +99,12 @@ class JobStream:
         return self.position - 1
 
     def _find_current(self) -> OwnerRun | None:
-        run = _CURRENT.get()
-        return run if run is not None and run.stream is self else None
+        """Return the innermost step or owner. A unit's owner is the one that is named after its path."""
+        run, unit = _CURRENT.get(), find_unit()
+        if run is not None and run.stream is not self:
+            run = None
+        of_unit = None if unit is None else self._running.get(_name_owner(unit.path))
+        return run if of_unit is None or (run is not None and of_unit in run.iter_path()) else of_unit
 
     def _check_running(self, run: OwnerRun) -> None:
         if self._running.get(run.key) is not run:
@@ -152,7 +160,7 @@ class JobStream:
         if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH:
             message = f"an owner's name must be a string of 1 to {MAX_NAME_LENGTH} characters, got {name!r:.200}"
             raise InvalidRequest(message, field="name")
-        run = OwnerRun(self, f"name {name}", self._find_current(), nested=[])
+        run = OwnerRun(self, _name_owner(name), self._find_current(), nested=[])
         with self._lock:
             self._running[run.key] = run
             self._send(StreamChange(ChangeKind.BEGIN, run.key))
@@ -164,6 +172,9 @@ class JobStream:
             del self._running[run.key]
             self._send(StreamChange(ChangeKind.END, run.key))
             self._send_owners(ChangeKind.FINISH, [run.key, *(run.nested or ())])
+
+    def restart_owner(self, run: OwnerRun) -> None:
+        self._mark(ChangeKind.BEGIN, run)
 
     def abandon_owner(self, run: OwnerRun) -> None:
         with self._lock:
@@ -211,6 +222,14 @@ class StreamOwner:
         """Like ``job.emit``, from any task or thread."""
         self._stream.emit_as(self._run, value)
 
+    def restart(self) -> None:
+        """Make the run's values start again. Those that it does not emit again are withdrawn."""
+        self._stream.restart_owner(self._run)
+
+    def abandon(self) -> None:
+        """End a run that has failed. Its values are withdrawn unless a later run of the unit repeats them."""
+        self._stream.abandon_owner(self._run)
+
     def finish(self) -> None:
         """End the run, and wait until its values are durable. They stay if later attempts skip the unit."""
         self._stream.end_owner(self._run)
@@ -241,6 +260,10 @@ class StreamOwner:
         if kind is not None:
             self._stream.abandon_owner(self._run)
         return kind is None
+
+
+def _name_owner(name: str) -> str:
+    return f"name {name}"
 
 
 def encode_value(value: object, codec: ValueCodec) -> StreamValue:

@@ -18,7 +18,7 @@ from blixard.job.callers import OWN_CALLER
 
 class Unit(Protocol):
     path: str
-    """Identifies the unit in every attempt."""
+    """Identifies the unit in every attempt. It is also the name of its stream owner."""
 
     def emit(self, value: object) -> None: ...
 

@@ -33,7 +33,7 @@ from blixard.langgraph.faults import Failures
 from blixard.langgraph.log import Entry, RunLog
 from blixard.langgraph.saver import StepSaver
 from blixard.langgraph.tasks import AsyncTaskTracker, ContextRecord, TaskTracker
-from blixard.langgraph.threads import RUN_MARK, Thread, has_finished, split_path
+from blixard.langgraph.threads import RUN_MARK, Thread, has_finished
 
 T = TypeVar("T")
 Graph = Pregel[Any, Any, Any, Any]
@@ -143,8 +143,8 @@ class GraphRun:
         self._tasks.changed.update(last)
         finished = [record for record in records if record is last[record.path]]
         if not has_ended:
-            latest = {each: await self._read_latest(each) for each in {split_path(path)[0] for path in last}}
-            finished = [each for each in finished if has_finished(each.path, each.step, latest)]
+            latest = {each: await self._read_latest(each) for each in {record.namespace for record in finished}}
+            finished = [each for each in finished if has_finished(each.path, each.step, latest[each.namespace])]
         mark_skipped(record.path for record in finished)
         tokens = {record.token for record in finished}
         for record in finished:
@@ -195,6 +195,10 @@ class GraphRun:
             warn(f"an answer does not fit its interrupt's response_schema, so the graph asks again: {error}")
             self._answers = {}
             return
+        if isinstance(error, AttributeError) and error.name == "_put_checkpoint_fut":
+            message = 'LangGraph cannot run a subgraph with checkpointer=False under durability="sync"'
+            hint = 'compile the subgraph without that argument, or invoke it with durability="exit"'
+            raise UnsafeRun(message, hint=hint) from error
         seconds = self.failures.plan_retry(self.graph.get_name(), error)
         if self.is_async:
             await asyncio.sleep(seconds)

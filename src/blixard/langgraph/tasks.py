@@ -21,27 +21,28 @@ from blixard.agents.retries import EmptyResponse
 from blixard.job.current import current_job
 from blixard.langgraph.faults import Failures
 from blixard.langgraph.log import RunLog
-from blixard.langgraph.threads import Thread, split_path
+from blixard.langgraph.threads import Thread
 
 MAX_PEER_WAIT_SECONDS = 120
 """How long a failed node waits for the others. It is limited, because one of them might be waiting for this one."""
 
 
 class Task:
-    """One execution of a node that a later attempt skips once it has finished. ``path`` names it in every attempt."""
+    """One execution of a node that a later attempt skips once it has finished."""
 
     def __init__(self, run_id: UUID, metadata: dict[str, Any], parent: Task | None, context: object) -> None:
         self.run_id = run_id
-        self.path: str = metadata["langgraph_checkpoint_ns"]
+        self.location: str = metadata["langgraph_checkpoint_ns"]
+        self.namespace, self.path = _split_location(self.location)
+        """The namespace of its graph's checkpoints, and LangGraph's id of the task, which every attempt shares."""
         self.node: str = metadata["langgraph_node"]
         self.step: int = metadata["langgraph_step"]
         self.token = secrets.token_hex(8)
         self.ancestors: list[Task] = [] if parent is None else [*parent.ancestors, parent]
         self.watch: ContextWatch = ContextWatch(context, None if parent is None else parent.watch, name=self.path)
-        self._job = current_job()
         self._lock = threading.Lock()
         self._values: list[tuple[UUID | None, object]] = []
-        self.owner = self._job.stream_owner(self.path)
+        self.owner = current_job().stream_owner(self.path)
 
     def emit(self, value: object, call: UUID | None = None) -> None:
         with self._lock:
@@ -56,7 +57,7 @@ class Task:
         with self._lock:
             if self.has_emitted(call):
                 self._values = [item for item in self._values if item[0] != call]
-                self.owner = self._job.stream_owner(self.path)
+                self.owner.restart()
                 for _, value in self._values:
                     self.owner.emit(value)
 
@@ -65,6 +66,7 @@ class ContextRecord(NamedTuple):
     """What a task has changed in the run's context. It is stored before the task's writes, which may not follow."""
 
     path: str
+    namespace: str
     node: str
     step: int
     token: str
@@ -77,7 +79,7 @@ class _Scope(NamedTuple):
     """Where a chain, tool or model runs."""
 
     task: Task | None = None
-    path: str | None = None
+    location: str | None = None
     """The innermost node, which is not the task inside a subgraph without checkpoints."""
     is_silent: bool = False
 
@@ -124,14 +126,14 @@ class TaskTracker(BaseCallbackHandler):
 
     def on_chain_start(self, *_: Any, run_id: UUID, **details: Any) -> None:
         scope, metadata = self._enter(run_id, details), details.get("metadata") or {}
-        if (path := metadata.get("langgraph_checkpoint_ns")) in {None, scope.path}:
+        if (location := metadata.get("langgraph_checkpoint_ns")) in {None, scope.location}:
             return
-        task, (namespace, task_id) = scope.task, split_path(path)
-        if scope.path == (task and task.path) and namespace in self._thread.namespaces:
+        task = scope.task
+        if scope.location == (task and task.location) and _split_location(location)[0] in self._thread.namespaces:
             task = Task(run_id, metadata, task, self._context)
-            self.nodes[task_id] = task.node
+            self.nodes[task.path] = task.node
             self._working.add(task)
-        self._scopes[run_id] = scope._replace(task=task, path=path)
+        self._scopes[run_id] = scope._replace(task=task, location=location)
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_details: Any) -> Any:
         if task := self._leave(run_id):
@@ -143,6 +145,7 @@ class TaskTracker(BaseCallbackHandler):
         if isinstance(error, ParentCommand):  # This is how a node hands over to another graph.
             self._finish(task)
         else:
+            task.owner.abandon()
             task.watch.close()
 
     def _finish(self, task: Task) -> None:
@@ -150,7 +153,7 @@ class TaskTracker(BaseCallbackHandler):
         if (changes := task.watch.finish()) or task.path in self.changed:
             self.changed.update(each.path for each in (task, *task.ancestors))
             ancestors = [each.token for each in task.ancestors]
-            record = ContextRecord(task.path, task.node, task.step, task.token, ancestors, changes)
+            record = ContextRecord(task.path, task.namespace, task.node, task.step, task.token, ancestors, changes)
             self._log.append(f"context of node {task.node}", "context", list(record))
 
     def on_tool_start(self, *_: Any, run_id: UUID, **details: Any) -> None:
@@ -163,7 +166,7 @@ class TaskTracker(BaseCallbackHandler):
         self._enter(run_id, details, is_silent=not self._emits_text or TAG_NOSTREAM in (details.get("tags") or ()))
 
     def on_llm_new_token(self, *_: Any, chunk: Any = None, run_id: UUID, **_details: Any) -> None:
-        task, _path, is_silent = self._scopes.get(run_id, _Scope())
+        task, _location, is_silent = self._scopes.get(run_id, _Scope())
         if task and not is_silent and chunk and chunk.text:
             task.emit(str(chunk.text), run_id)
 
@@ -172,7 +175,7 @@ class TaskTracker(BaseCallbackHandler):
             error = EmptyResponse("the model's provider has sent no choices")
             self.on_llm_error(error, run_id=run_id)
             raise error
-        task, _path, is_silent = self._scopes.pop(run_id, _Scope())
+        task, _location, is_silent = self._scopes.pop(run_id, _Scope())
         if task and not is_silent and not task.has_emitted(run_id) and (text := response.generations[0][0].text):
             task.emit(str(text))
 
@@ -216,3 +219,8 @@ class AsyncTaskTracker(TaskTracker):
         await asyncio.sleep(POLL_SECONDS)  # A peer may be about to start.
         while self._working and time.monotonic() < deadline:  # noqa: ASYNC110 -- peers end in other threads too
             await asyncio.sleep(POLL_SECONDS)
+
+
+def _split_location(location: str) -> tuple[str, str]:
+    """Return the namespace of a task's graph and the task's id, given ``outer:ID|inner:ID``."""
+    return location.rpartition("|")[0], location.rpartition(":")[2]

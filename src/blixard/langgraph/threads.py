@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Mapping
 from typing import Any, cast  # A checkpointer may have any type of version, and further arguments.
 
 from langchain_core.runnables import RunnableConfig
@@ -54,15 +53,9 @@ class Thread:
         )
 
 
-def split_path(path: str) -> tuple[str, str]:
-    """Return the namespace of a task's graph and the task's id, given a path such as ``outer:ID|inner:ID``."""
-    return path.rpartition("|")[0], path.rpartition(":")[2]
-
-
-def has_finished(path: str, step: int, checkpoints: Mapping[str, CheckpointTuple | None]) -> bool:
-    """Return whether a task will be skipped, given the latest checkpoint of each namespace."""
-    namespace, task_id = split_path(path)
-    if (latest := checkpoints[namespace]) is None:
+def has_finished(task_id: str, step: int, latest: CheckpointTuple | None) -> bool:
+    """Return whether a task will be skipped, given the latest checkpoint of its graph."""
+    if latest is None:
         return False
     channels = {channel for task, channel, _ in latest.pending_writes or () if task == task_id}
     return latest.metadata.get("step", -1) >= step or bool(channels - WRITES_IDX_MAP.keys())

@@ -1,8 +1,8 @@
 """What the adapters of all frameworks promise, with real processes, and the providers' real clients."""
 
+import subprocess
 import threading
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -13,6 +13,12 @@ from tests.support.model_provider import Reply, serve_model
 from tests.waiting import PATIENCE, until
 
 PROGRAMS = Path(__file__).with_name("agent_programs")
+READER = """
+import sys, blixard
+with open("screen", "ab", buffering=0) as screen:
+    for text in blixard.App("shop").handle(sys.argv[1]).stream(on_restart=lambda: screen.truncate(0)):
+        screen.write(text.encode())
+"""
 
 
 @pytest.fixture
@@ -30,8 +36,8 @@ def site(request, provider, tmp_path):
 
 
 @pytest.mark.timeout(400)
-def test_only_the_interrupted_call_repeats(site, provider, tmp_path):
-    turns, has_crashed, text = Counter(), threading.Event(), []
+def test_only_the_interrupted_call_repeats(site, provider, tmp_path, request):
+    turns, has_crashed, screen = Counter(), threading.Event(), tmp_path / "screen"
 
     def interrupted_answer():
         yield from ("Yes,", " you can")
@@ -44,16 +50,12 @@ def test_only_the_interrupted_call_repeats(site, provider, tmp_path):
             return Reply(["" if turn else "Let me see. "], [call])
         return Reply(interrupted_answer() if turns[turn] == 1 else ["No:", *(f" {each}" for each in request.outputs)])
 
-    def read():
-        for value in job.stream(on_restart=text.clear):
-            text.append(value)  # noqa: PERF402 -- the test watches it grow
-
     provider.script = script
     (tmp_path / "closed-slow").touch()
     job = site.project.shop.ask.submit("May I?")
-    reader = ThreadPoolExecutor(1)
-    reading = reader.submit(read)
-    reader.shutdown(wait=False)
+    screen.touch()
+    reader = subprocess.Popen(**site.python("-c", READER, job.id))
+    request.addfinalizer(lambda: (reader.kill(), reader.wait()))
 
     until(lambda: count_events(site)["slow"], "the tool runs")
     site.crash()
@@ -63,18 +65,18 @@ def test_only_the_interrupted_call_repeats(site, provider, tmp_path):
     until(lambda: is_suspended(job), "the job waits without a slot")
     site.crash()
     site.start()
-    [request] = list_requests(job)
+    [pending] = list_requests(job)
     assert count_events(site)["refund"] == 0
-    answer(request["id"], True, client=site.project.client)
+    answer(pending["id"], True, client=site.project.client)
 
-    until(lambda: "".join(text) == "Let me see. Yes, you can", "the reader has half of the answer")
+    until(lambda: screen.read_text() == "Let me see. Yes, you can", "the reader has half of the answer")
     site.crash()
     has_crashed.set()
     site.start()
 
     assert job.result(timeout=PATIENCE) == "No: first slow refunded"
-    reading.result(PATIENCE)
-    assert "".join(text) == "".join(job.stream()) == "Let me see. No: first slow refunded"
+    assert reader.wait(PATIENCE) == 0
+    assert screen.read_text() == "".join(job.stream()) == "Let me see. No: first slow refunded"
     assert turns == {0: 1, 1: 1, 2: 1, 3: 2}
     assert [count_events(site)[event] for event in ("first", "slow", "refund")] == [1, 2, 1]
 

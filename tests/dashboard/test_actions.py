@@ -201,7 +201,8 @@ def handle_an_incident(person: Person, site: Site) -> None:
     expect(page.locator("main")).to_contain_text("1 job will be deleted")
     person.use(page.get_by_role("link", name="Include their children"))
     expect(page.locator("main")).to_contain_text("The count includes their children.")
-    person.push("Delete", "1 job deleted. Kept 1 job")
+    expect(page.locator("main")).to_contain_text("1 will be kept")
+    person.push("Delete", "1 job deleted.")
 
 
 def change_problems(person: Person, site: Site, worker: Worker) -> None:

@@ -8,7 +8,7 @@ from blixard.pydantic_ai import BlixardDurability
 
 capabilities = [HandleDeferredToolCalls(handler=lambda ctx, requests, token: None), BlixardDurability(emit_text=True)]
 tools = [work, Tool(refund, requires_approval=True)]
-agent = Agent("openai-chat:gpt-6.1-sol", name="clerk", tools=tools, capabilities=capabilities)
+agent = Agent("openai:gpt-6.1-sol", name="clerk", tools=tools, capabilities=capabilities)
 
 
 async def run_agent(prompt):

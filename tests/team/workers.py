@@ -71,6 +71,7 @@ class WorkerVisit:
         """Do for the server what a job of ``Work`` does."""
         output = f"{self.team.mark}-output"
         await self._ask(routes.WORKER_CALL, _call(ref, f"{self.team.mark}-step"), session)
+        await self._ask(routes.WORKER_STREAMS, _values(ref, output), session)
         content = f"{output}\n".encode()
         await self._ask(routes.WORKER_LOGS, _logs(ref, f"{output}\n"), session)
         digest = hashlib.sha256(content).hexdigest()
@@ -92,6 +93,7 @@ class WorkerVisit:
         for each in (session, theirs):
             await self._ask(routes.WORKER_LOGS, _logs(ref, "foreign"), each)
             await self._ask(routes.WORKER_CALL, _call(ref, "foreign"), each)
+            await self._ask(routes.WORKER_STREAMS, _values(ref, "foreign"), each)
             await self._ask(routes.WORKER_ARTIFACTS, {"ref": ref, "artifacts": [file]}, each)
             await self._ask(routes.SYNC, {"session": each, "number": 99, "want": 1, "finished": [ended], **ROOM}, each)
         await self._ask(routes.GOODBYE, None, theirs)
@@ -113,3 +115,7 @@ def _call(ref: list[Any], step: str) -> dict[str, object]:
 
 def _logs(ref: list[Any], text: str) -> list[object]:
     return [{"ref": ref, "offset": 0, "records": [[time.time_ns() // 1000, "stdout", encode(text)]], "ended": True}]
+
+
+def _values(ref: list[Any], text: str) -> list[object]:
+    return [{"ref": ref, "number": 1, "changes": [["values", "", 0, [[text]]]]}]

@@ -34,7 +34,6 @@ WRITES = [
     ("wait", WAIT),
     ("wait", WAIT | {"name": "a, b", "names": ["a", "b"], "peek": True}),
     ("yield", {"position": 1, "value": 1}),
-    ("resume", None),
     ("publish", {"key": "status", "value": 1, "number": 0, "mark": "[]"}),
     ("submit", {"function": "shop:order", "arguments": NO_ARGUMENTS, "key": "a"}),
     ("warn", JobWarning(WarningTopic.NEW_CODE, "replaced")),
@@ -45,7 +44,7 @@ WRITES = [
     ("workflow_continue", {"arguments": NO_ARGUMENTS}),
 ]
 READS = {
-    *("announce_checkpoint", "long_run", "published", "publication_marks"),
+    *("announce_checkpoint", "resume", "long_run", "published", "publication_marks"),
     *("step", "read_step_part", "step_error", "step_records", "step_results", "stdin", "child_options", "has_child"),
     *("workflow_begin", "workflow_results", "workflow_read", "workflow_poll", "workflow_journal", "workflow_failures"),
 }

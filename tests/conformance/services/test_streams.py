@@ -10,14 +10,16 @@ import pytest
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.storage.database import Statement
 from blixard.domain.identifiers.short_ids import shorten_id
+from blixard.domain.job_io.stream import MAX_BATCH_ITEMS, ChangeKind, StreamChange, StreamValue
 from blixard.domain.lease import AttemptRef
+from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_STREAM_BYTES, MAX_STREAM_VALUE_BYTES, MAX_STREAM_VALUES
-from blixard.errors import InvalidRequest, JobNotFound, LeaseLost, LimitExceeded
+from blixard.errors import InvalidRequest, JobNotFound, LeaseLost, LimitExceeded, NotSupportedHere, StreamRestarted
 from blixard.protocol.jobs import StreamPage
-from blixard.protocol.workers import JobCallRequest
+from blixard.protocol.workers import JobCallRequest, StreamBatch, StreamReply
 from blixard.testing.clock import FakeClock
-from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, call, failed, make_spec, submit
 
 RETRIES = RetryPolicy(retries=3, delay=0, max_delay=0)
 
@@ -29,7 +31,7 @@ async def put(plane: ControlPlane, worker: ScriptedWorker, ref: AttemptRef, posi
 
 
 async def read(plane: ControlPlane, job_id: str, after: int = 0, wait: float = 0.0) -> StreamPage:
-    return await plane.streams.read(plane.queries, NAMESPACE, job_id, after=after, wait=wait)
+    return (await plane.streams.read(plane.queries, NAMESPACE, job_id, after=after, wait=wait)).page
 
 
 def values(page: StreamPage) -> list[object]:
@@ -85,11 +87,9 @@ async def test_what_is_wrong_or_too_much_is_refused(plane: ControlPlane, worker:
         await put(plane, worker, ref, 0, "x" * MAX_STREAM_VALUE_BYTES)
     with pytest.raises(LimitExceeded, match="MAX_STREAM_VALUES"):
         await put(plane, worker, ref, MAX_STREAM_VALUES, 1)
-    with pytest.raises(LeaseLost):
-        await put(plane, worker, ref, 5, "a gap")
     await put(plane, worker, ref, 0, "first")
     await plane.database.write(
-        Statement("fill", "UPDATE stream_values SET total = :total"), {"total": MAX_STREAM_BYTES - 4}
+        Statement("fill", "UPDATE job_streams SET held_bytes = :total"), {"total": MAX_STREAM_BYTES - 4}
     )
     await put(plane, worker, ref, 1, "ab")
     with pytest.raises(LimitExceeded, match="MAX_STREAM_BYTES"):
@@ -108,7 +108,8 @@ async def test_streams_go_with_their_job(plane: ControlPlane, worker: ScriptedWo
     await worker.finish(ref)
     clock.advance(30 * 86_400)
     await plane.maintenance.prune_now()
-    assert (await plane.database.read(Statement("count", "SELECT count(*) FROM stream_values")))[0][0] == 0
+    for table in ("job_streams", "stream_owners", "stream_entries", "stream_withdrawals"):
+        assert not await plane.database.read(Statement("rows", f"SELECT 1 FROM {table}"))
 
 
 async def test_values_are_read_by_an_abbreviated_id(plane, worker):
@@ -116,3 +117,64 @@ async def test_values_are_read_by_an_abbreviated_id(plane, worker):
     await put(plane, worker, await worker.claim_one(), 0, "one")
     assert shorten_id(job_id) != job_id
     assert values(await read(plane, shorten_id(job_id))) == ["one"]
+
+
+def emitted(ref, *items, number=1):
+    encoded = [StreamValue(msgspec.Raw(msgspec.json.encode(item))) for item in items]
+    return StreamBatch(ref, number, [StreamChange(ChangeKind.VALUES, "step 0", None, encoded)])
+
+
+async def test_a_refused_attempt_does_not_affect_the_others(plane, worker):
+    await submit(plane, 3)
+    full, ended, other = [job.ref for job in await worker.claim(3)]
+    await plane.streams.change(worker.session, [emitted(full, "first")])
+    await plane.database.write(Statement("fill", f"UPDATE job_streams SET held_values = {MAX_STREAM_VALUES}"), {})
+    await worker.finish(ended)
+    batches = [emitted(ref, "next", number=2) for ref in (full, ended, other)]
+    assert await plane.streams.change(worker.session, batches) == StreamReply(full=[full], lost=[ended])
+    assert [values(await read(plane, ref.job_id)) for ref in (full, ended, other)] == [["first"], [], ["next"]]
+    with pytest.raises(LimitExceeded):
+        await plane.streams.change(worker.session, [emitted(other, *range(MAX_BATCH_ITEMS + 1), number=3)])
+
+
+async def test_only_a_job_that_has_emitted_is_kept_from_old_workers(plane, worker):
+    await submit(plane, 2)
+    yielding, emitting = [job.ref for job in await worker.claim(2)]
+    await put(plane, worker, yielding, 0, "a")
+    await plane.streams.change(worker.session, [emitted(emitting, "a")])
+    marked = await plane.database.read(Statement("ids", "SELECT id FROM live_jobs JOIN jobs ON seq = job"))
+    assert [row[0] for row in marked] == [emitting.job_id]
+
+
+async def test_a_run_that_continues_for_ever_keeps_a_bounded_stream(plane, worker):
+    (job_id,) = await submit(plane, spec=make_spec(workflow=True))
+    per_history = MAX_STREAM_BYTES // MAX_STREAM_VALUE_BYTES - 6
+    for letter in "ab":
+        ref = await worker.claim_one()
+        batch = emitted(ref, *[letter * (MAX_STREAM_VALUE_BYTES - 2)] * per_history)
+        assert await plane.streams.change(worker.session, [batch]) == StreamReply()
+        await call(plane, worker, ref, "workflow_continue", {"arguments": [[], {}]})
+        await worker.finish(ref, Outcome(kind=OutcomeKind.SUSPENDED))
+    assert "".join(value[0] for value in values(await read(plane, job_id))) == "a" * 6 + "b" * 10
+    assert (await read(plane, job_id, after=per_history)).values
+    with pytest.raises(StreamRestarted):
+        await read(plane, job_id, after=1)
+
+
+async def test_yielded_values_also_reach_the_nodes_of_the_previous_release(plane, worker, monkeypatch):
+    async def list_versions():
+        return {1: "0.9.0"}
+
+    monkeypatch.setattr(plane._core.cluster, "list_versions", list_versions)
+    (job_id,) = await submit(plane, spec=make_spec(retry=RETRIES))
+    for word in ("is", "isn't"):
+        ref = await worker.claim_one()
+        for position, value in [(0, "It"), (1, word), (1, word)]:
+            await put(plane, worker, ref, position, value)
+        with pytest.raises(NotSupportedHere, match="node 1"):
+            await plane.streams.change(worker.session, [emitted(ref, "a")])
+        await worker.finish(ref, failed())
+    rows = await plane.database.read(Statement("old", "SELECT value ->> '$' FROM stream_values"))
+    assert [row[0] for row in rows] == values(await read(plane, job_id)) == ["It", "isn't"]
+    with pytest.raises(StreamRestarted):
+        await read(plane, job_id, after=2)

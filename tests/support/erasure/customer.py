@@ -65,6 +65,7 @@ def export(text, *, fails=False):
 @app.job(tags=[TAG])
 def rows():
     yield mark("stream")
+    blixard.current_job().stream_owner(mark("stream_owner")).emit(mark("emitted"))
 
 
 @app.job

@@ -663,7 +663,7 @@ def test_a_generator_whose_reader_has_left_is_cancelled(shell: Shell, monkeypatc
         raise OutputClosed
 
     class Endless(FakeClient):
-        async def stream(self, job_id: str, *, after: int = 0, wait: float = 0.0) -> StreamPage:
+        async def stream(self, job_id: str, *, after: int = 0, since: int = 0, wait: float = 0.0) -> StreamPage:
             return StreamPage(id=job_id, attempt=1, values=[msgspec.Raw(b"1")], position=after + 1, ended=False)
 
         async def result(self, job_id: str, *, timeout: float | None = None) -> JobResult:  # noqa: ASYNC109  as the base

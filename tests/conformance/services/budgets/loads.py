@@ -2,11 +2,15 @@
 
 import datetime as dt
 
+import msgspec
+
+from blixard.domain.job_io.stream import ChangeKind, StreamChange, StreamValue
 from blixard.domain.job_limits import Limit, Share
 from blixard.domain.lease import StartedAttempt
 from blixard.domain.requirements import JobRequirements
 from blixard.domain.retry import RetryPolicy
 from blixard.protocol.events import EventFilter
+from blixard.protocol.workers import StreamBatch
 from tests.conformance.services.budgets.rig import BY_NAME, convert
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec
 
@@ -339,6 +343,14 @@ async def output_of_many(rig, n, operation):
     await pending(rig, n)
     batches = [{"ref": ref, "offset": 0, "records": [[1, "stdout", b"line"]]} for ref in await rig.claim_all()]
     return rig.plane.workers.append_logs(NAMESPACE, rig.worker.session, convert(batches, BY_NAME[operation].request))
+
+
+async def values_of_many(rig, n, operation):
+    await pending(rig, n)
+    change = StreamChange(ChangeKind.VALUES, "step 0", None, [StreamValue(msgspec.Raw(b"1"))])
+    return rig.plane.streams.change(
+        rig.worker.session, [StreamBatch(ref, 1, [change]) for ref in await rig.claim_all()]
+    )
 
 
 async def many_files(rig, n, operation):

@@ -75,9 +75,10 @@ TABLE = {
     ),
     "goodbye": Entry("a lease for each slot", bounded=(loads.held_leases,)),
     "worker_call": Entry(
-        "1.25 MiB from a job with 25,000 steps or 10,000 values", (itself(loads.many_steps), itself(loads.many_values))
+        "1.25 MiB from a job with 25,000 steps or 200,000 values", (itself(loads.many_steps), itself(loads.many_values))
     ),
     "worker_logs": Entry("16 MiB from all attempts of a worker", (loads.output_of_many,)),
+    "worker_streams": Entry("10,000 values from all attempts of a worker", (loads.values_of_many,)),
     "worker_artifacts": Entry("1,000 files", (loads.many_files,)),
     "wait": Entry("1,000 results of 64 KiB", sliced=(loads.finished_ids,)),
     "batch_results": Entry("1,000 results of 64 KiB", sliced=(on(loads.finished_map),)),
@@ -128,7 +129,7 @@ TABLE = {
     ),
     "events": Entry("1,000 events", (on(loads.many_attempts),)),
     "steps": Entry("1,000 steps, without their values", bounded=(on(loads.many_steps),)),
-    "stream": Entry("100 values of 64 KiB", (on(loads.many_values),)),
+    "stream": Entry("2,000 values or 1 MiB", (on(loads.many_values),)),
     "published": Entry("100 values of 64 KiB", (on(loads.many_published_values),)),
     "signal": Entry("64 KiB to a job with 1,000 signals", (loads.many_signals,)),
     "tree": Entry(

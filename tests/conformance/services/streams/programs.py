@@ -1,4 +1,4 @@
-"""Random programs that write to a stream. Each returns the output of the calls that counted, as plain Python sees it."""
+"""Random programs that write to a stream. Each returns the output of the calls that counted."""
 
 import asyncio
 import itertools

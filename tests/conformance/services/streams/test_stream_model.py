@@ -120,9 +120,10 @@ class Model:
             await self.worker.finish(claim.ref, outcome)
             await self.read_sometimes()
             if outcome.kind is OutcomeKind.COMPLETED:
-                return job_id
+                break
             self.clock.advance(2)
             await self.plane.maintenance.run_once()
+        return job_id
 
 
 class Attempt:

@@ -143,7 +143,7 @@ STORED = {
     "steps": lambda job: job.step("a", str, TEXT),
     "step_errors": lambda job: job.step("a", {}.pop, TEXT),
     "job_signals": lambda _: listen.options(delay=1, total_timeout=60).submit().signal("other", TEXT),
-    "stream_values": lambda _: flow.options(workflow=False).submit("stream"),
+    "stream_entries": lambda _: flow.options(workflow=False).submit("stream"),
 }
 
 

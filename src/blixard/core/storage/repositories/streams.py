@@ -70,6 +70,11 @@ class StreamRepository(Repository):
         has_more = bool(entries) and entries[-1].position != last_value
         return StreamSlice(entries, as_int(last), as_int(last_withdrawal), bool(must_restart), has_more)
 
+    async def list_last(self, namespace: str, job_id: str, *, limit: int, length: int) -> list[str]:
+        params: Params = {"namespace": namespace, "id": job_id, "limit": limit, "length": length}
+        rows = await self._database.read(self._sql["list_last_stream_values"], params)
+        return [as_text(row[0]) for row in reversed(rows)]
+
     async def count_yielded(self, ref: AttemptRef) -> int:
         """Return the number of a job's values if it has a checkpoint and has only yielded, and otherwise 0."""
         params: Params = {"namespace": ref.namespace, "id": ref.job_id}

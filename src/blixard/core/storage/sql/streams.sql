@@ -56,3 +56,9 @@ WHERE NOT EXISTS (
         AND +jobs.state IN ('claimed', 'in_progress')
         AND NOT EXISTS (SELECT 1 FROM job_streams AS s WHERE s.job = jobs.seq AND s.last > wanted.value ->> 3)
 );
+
+-- name: list_last_stream_values
+-- The last :limit values of a job's stream, newest first, each cut to :length characters.
+-- local
+SELECT substr(e.value, 1, :length) FROM jobs CROSS JOIN stream_entries AS e ON e.job = jobs.seq
+WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY e.seq DESC LIMIT :limit;

@@ -28,6 +28,7 @@ from blixard.server.dashboard.timeline import build_node_bars, build_timeline
 from blixard.server.dashboard.tracebacks import fold_traceback
 
 MAX_ARTIFACTS = 200
+STREAM_ROWS = 50
 
 
 async def show(request: PageRequest) -> Response:
@@ -55,6 +56,8 @@ async def show(request: PageRequest) -> Response:
         inputs=stored.inputs[:MAX_ARTIFACTS],
         has_result_arguments=bool(stored.result_sources),
         published=await request.call(routes.PUBLISHED, query=routes.PublishedQuery(), job_id=job.id),
+        stream=await request.context.plane.streams.preview(request.access.namespace, job.id, STREAM_ROWS + 1),
+        stream_rows=STREAM_ROWS,
         tree=tree,
         graph=graph,
         graph_rows=list(zip(boxes, build_node_bars([box.node for box in boxes], request.now), strict=True)),

@@ -79,7 +79,7 @@ SELECT coalesce(sum(
     + coalesce((SELECT sum(octet_length(error)) FROM step_errors WHERE job = owner), 0)
     + coalesce((SELECT sum(octet_length(value)) FROM job_signals WHERE job = owner), 0)
     + coalesce((SELECT size FROM published_totals WHERE job = owner), 0)
-    + coalesce((SELECT sum(octet_length(value)) FROM stream_entries WHERE job = owner), 0)
+    + coalesce((SELECT sum(size) FROM (SELECT job, size FROM stream_entries) WHERE job = owner), 0)
 ), 0), max(id)
 FROM (SELECT seq AS owner, id, arguments, result, headers, continued_with FROM jobs WHERE namespace = :namespace AND id > :after ORDER BY id LIMIT :limit);
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -69,6 +69,14 @@ class StreamChange(msgspec.Struct, frozen=True, array_like=True):
 
     def count_items(self) -> int:
         return max(len(self.values) + len(self.owners), 1)
+
+
+class StreamEntry(NamedTuple):
+    """A stored value. ``position`` is its number in the job's log."""
+
+    position: int
+    value: str
+    types: str | None
 
 
 def name_step_owner(position: int) -> str:

@@ -75,7 +75,8 @@ class StreamShipper:
         return batches
 
     async def _send(self, batches: list[StreamBatch]) -> None:
-        reply, problem = StreamReply(), None
+        reply = StreamReply()
+        problem: BlixardError | None = None
         try:
             reply = await self._request(batches)
         except NotFound:  # The server has no such route.

@@ -6,7 +6,7 @@ import re
 from collections.abc import AsyncIterator, Sequence
 
 from blixard.core.operations.jobs import read_stream, stream
-from blixard.core.storage.repositories.streams import StreamEntry
+from blixard.domain.job_io.stream import StreamEntry
 from blixard.errors import BlixardError, InvalidRequest, StreamRestarted, Unavailable
 from blixard.protocol import routes
 from blixard.protocol.transport.problems import problem_from_error

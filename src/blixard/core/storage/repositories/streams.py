@@ -8,17 +8,11 @@ from typing import NamedTuple
 from blixard.core.storage.database import Params
 from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_text, encode
 from blixard.core.storage.statements import Repository
-from blixard.domain.job_io.stream import ChangeKind, StreamChange
+from blixard.domain.job_io.stream import ChangeKind, StreamChange, StreamEntry
 from blixard.domain.lease import AttemptRef
 from blixard.domain.rules.limits import MAX_STREAM_BYTES, MAX_STREAM_VALUES
 
 NumberedChange = tuple[AttemptRef, int | None, StreamChange]
-
-
-class StreamEntry(NamedTuple):
-    position: int
-    value: str
-    types: str | None
 
 
 class StreamSlice(NamedTuple):

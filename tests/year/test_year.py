@@ -24,7 +24,7 @@ from tests.year.rules import REST_DAYS, RULES
 from tests.year.simulation import DAYS, Year
 from tests.year.traffic import DAILY
 
-ALWAYS_EMPTY = {"intake", "old_runs", "store_facts", "deferred_retries"}
+ALWAYS_EMPTY = {"intake", "old_runs", "store_facts", "deferred_retries", "stream_values"}
 """Only earlier releases fill the first two. The third has a few fixed names, and the last empties when its jobs run."""
 CONNECTIONS = 2
 """Only the inline reader and the writer keep their statements compiled."""

@@ -23,6 +23,7 @@ from blixard.domain.grants import InputFile
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.log import LogRecord
 from blixard.domain.job_io.manifest import Manifest, ManifestFile
+from blixard.domain.job_io.stream import ChangeKind, StreamChange, StreamValue
 from blixard.domain.job_limits import Limit, LimitRule, Share
 from blixard.domain.lease import AttemptProgress
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
@@ -37,7 +38,7 @@ from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.protocol.cluster import NewNode
 from blixard.protocol.jobs import OpenBatchRequest, SignalRequest, SubmitRequest
 from blixard.protocol.jobs.functions import DeployRequest, FunctionCall, FunctionDefinition
-from blixard.protocol.workers import JobCallRequest, LogBatch
+from blixard.protocol.workers import JobCallRequest, LogBatch, StreamBatch
 from blixard.sandboxes.fleet.placement import SandboxOffer
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
@@ -80,6 +81,9 @@ async def uses_everything(year, worker, ref):
     for number, (kind, payload) in enumerate(calls.items(), 1):
         request = JobCallRequest(ref=ref, number=number, kind=kind, payload=msgspec.Raw(msgspec.json.encode(payload)))
         await year.plane.workers.call(NAMESPACE, worker.session, request)
+    emitted = StreamChange(ChangeKind.VALUES, "step 0", None, [StreamValue(msgspec.Raw(b"1"))])
+    withdrawal = [StreamChange(kind, "step 0") for kind in (ChangeKind.BEGIN, ChangeKind.END)]
+    await year.plane.streams.change(worker.session, [StreamBatch(ref, 1, [emitted, *withdrawal])])
     await year.plane.steps.signal(NAMESPACE, ref.job_id, SignalRequest(name="go"))
     await worker.sync(progress=[AttemptProgress(ref=ref, done=1)])
     artifact = Artifact(name="out", size=10, digest=await year.blob())

@@ -64,6 +64,7 @@ from blixard.protocol.jobs import (
     SubmitRequest,
     WhyView,
 )
+from blixard.protocol.jobs.published import PublishedPage
 from blixard.protocol.secrets import RekeyReply, SecretView
 from blixard.protocol.system import Health
 from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
@@ -400,6 +401,11 @@ class FakeClient(AsyncClient):
 
     async def tree(self, job_id: str) -> JobTree:
         return JobTree(id=job_id, parent=None)
+
+    async def published(
+        self, job_id: str, *, key: str | None = None, wait: float = 0.0, after: str = ""
+    ) -> PublishedPage:
+        return PublishedPage(id=job_id, values={}, ended=False)
 
     async def events(self, job_id: str) -> list[EventView]:
         self._find(job_id)

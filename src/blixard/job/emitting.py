@@ -36,12 +36,15 @@ _CURRENT: ContextVar[OwnerRun | None] = ContextVar("blixard owner of emitted val
 
 
 class OwnerRun(msgspec.Struct, eq=False):
-    """One run of a step or a named owner. ``nested`` lists the steps inside a named one."""
+    """One run of a step or a named owner. ``nested`` lists the steps inside it, at any depth."""
 
     stream: JobStream
     key: str
     parent: OwnerRun | None
-    nested: list[str] | None = None
+    nested: list[str] = []
+    is_step: bool = False
+    is_retried: bool = False
+    """Whether values of its failed try may be left, which those of a step inside it would then follow."""
     has_values: bool = False
 
     def iter_path(self) -> Iterator[OwnerRun]:
@@ -66,6 +69,7 @@ class JobStream:
         self.position = 0
         """The number of values that the job itself has produced."""
         self.has_values = False
+        self._has_step_values = False
 
     def emit(self, value: object, find_step_of_thread: Callable[[], int | None]) -> None:
         run = self._find_current()
@@ -78,7 +82,8 @@ class JobStream:
             if run is None:
                 raise InvalidRequest(
                     "outside steps, only the job's own task may emit, since a replay interleaves tasks differently",
-                    hint="emit inside a step, or inside `with job.stream_owner(name)`",
+                    hint="emit inside a step or `with job.stream_owner(name)`, and run a step's threads with "
+                    "contextvars.copy_context().run",
                 )
         self.emit_as(run, value)
 
@@ -89,7 +94,11 @@ class JobStream:
                 self._send(StreamChange(ChangeKind.VALUES, JOB_OWNER, self.take_position(), values))
                 return
             self._check_running(run)
-            run.has_values = self.has_values = True
+            for outer in () if run.parent is None else run.parent.iter_path():
+                if outer.is_retried:
+                    outer.is_retried = False
+                    self._mark(ChangeKind.END, outer)
+            run.has_values = self.has_values = self._has_step_values = True
             self._send(StreamChange(ChangeKind.VALUES, run.key, None, values))
 
     def take_position(self) -> int:
@@ -116,7 +125,7 @@ class JobStream:
     @contextlib.contextmanager
     def own_step(self, position: int) -> Iterator[None]:
         """Give the block's values to a step. A step that is suspended or cancelled may have more in a replay."""
-        run = OwnerRun(self, name_step_owner(position), self._find_current())
+        run = OwnerRun(self, name_step_owner(position), self._find_current(), is_step=True)
         self._running[run.key] = run
         self._record_nested([run.key])
         token = _CURRENT.set(run)
@@ -126,14 +135,21 @@ class JobStream:
             with self._lock:
                 del self._running[run.key]
                 self._mark(ChangeKind.END, run)
+                if self.has_emitted:
+                    self._send_owners(ChangeKind.SHOW, run.nested, run.key)
         finally:
             _CURRENT.reset(token)
             self._running.pop(run.key, None)
 
     def restart_step(self) -> None:
         """Make the current step's values start again, because its function is retried."""
-        if (run := self._find_current()) is not None:
-            self._mark(ChangeKind.BEGIN, run)
+        if (run := self._find_current()) is None:
+            return
+        self._mark(ChangeKind.BEGIN, run)
+        if run.is_step:
+            failed_try, run.nested, run.is_retried = run.nested, [], True
+            if self.has_emitted or self._has_step_values:
+                self._send_owners(ChangeKind.HIDE, failed_try, run.key)
 
     def _mark(self, kind: ChangeKind, run: OwnerRun) -> None:
         if self.has_emitted or run.has_values:
@@ -153,14 +169,13 @@ class JobStream:
     def _record_nested(self, keys: list[str]) -> None:
         current = self._find_current()
         for run in () if current is None else current.iter_path():
-            if run.nested is not None:
-                run.nested += keys
+            run.nested += keys
 
     def begin_owner(self, name: str) -> OwnerRun:
         if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH:
             message = f"an owner's name must be a string of 1 to {MAX_NAME_LENGTH} characters, got {name!r:.200}"
             raise InvalidRequest(message, field="name")
-        run = OwnerRun(self, _name_owner(name), self._find_current(), nested=[])
+        run = OwnerRun(self, _name_owner(name), self._find_current())
         with self._lock:
             self._running[run.key] = run
             self._send(StreamChange(ChangeKind.BEGIN, run.key))
@@ -171,7 +186,7 @@ class JobStream:
             self._check_running(run)
             del self._running[run.key]
             self._send(StreamChange(ChangeKind.END, run.key))
-            self._send_owners(ChangeKind.FINISH, [run.key, *(run.nested or ())])
+            self._send_owners(ChangeKind.FINISH, [run.key, *run.nested])
 
     def restart_owner(self, run: OwnerRun) -> None:
         self._mark(ChangeKind.BEGIN, run)
@@ -185,9 +200,9 @@ class JobStream:
         if self.has_values or self.has_emitted:
             self._send(StreamChange(ChangeKind.CONTINUE))
 
-    def _send_owners(self, kind: ChangeKind, keys: list[str]) -> None:
+    def _send_owners(self, kind: ChangeKind, keys: list[str], owner: str = JOB_OWNER) -> None:
         for first in range(0, len(keys), OWNERS_PER_CHANGE):
-            self._send(StreamChange(kind, owners=keys[first : first + OWNERS_PER_CHANGE]))
+            self._send(StreamChange(kind, owner, owners=keys[first : first + OWNERS_PER_CHANGE]))
 
     def _send(self, change: StreamChange) -> None:
         payload = msgspec.json.encode(change)

@@ -202,6 +202,8 @@ class Publisher:
             return mark.owner_calls >= earlier.owner_calls
         if mark.owner is None:
             return mark.job_calls > earlier.job_calls
+        if mark.job_calls < earlier.job_calls and self._steps.is_replaying():  # A cancelled step runs in each replay.
+            return False
         return mark.owner not in earlier.owners
 
     def _has_passed(self, earlier: Mark) -> bool:

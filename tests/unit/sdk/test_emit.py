@@ -70,6 +70,22 @@ async def in_a_task():
 
 
 @app.job
+def validated(passes_in_replay):
+    job = blixard.current_job()
+    answers = iter(["Yes, delete it", "No, keep it"])
+
+    def ask():
+        job.step("model", emit, answer := next(answers))
+        if "Yes" in answer and not (passes_in_replay and job.attempt > 1):
+            raise ValueError("invalid answer")
+        if "No" in answer:
+            job.sleep(60)
+        return answer
+
+    return job.step_options(retries=1).step("ask", ask)
+
+
+@app.job
 def mixed():
     emit("a")
     yield "b"
@@ -98,6 +114,13 @@ def test_yield_writes_to_the_same_stream():
     assert list(mixed.submit().stream()) == ["a", "b", "c"]
 
 
+@pytest.mark.usefixtures("jobs")
+@pytest.mark.parametrize(("passes_in_replay", "answer"), [(False, "No, keep it"), (True, "Yes, delete it")])
+def test_only_the_steps_inside_the_last_try_count(passes_in_replay, answer):
+    handle = validated.submit(passes_in_replay)
+    assert (handle.result(), list(handle.stream())) == (answer, [answer])
+
+
 @pytest.mark.parametrize("replay", [False, True])
 def test_a_workflow_keeps_its_values_through_waits_and_continuations(replay):
     with inline(app, replay=replay):
@@ -117,6 +140,7 @@ def test_another_task_cannot_emit_outside_steps():
     [
         (["key: ", {"token": SECRET}], "emit", ["key: "]),
         (["key: ", "sk-live-", "hunter2", "!"], "emit", ["key: "]),
+        ([{"text": "sk-live-"}, {"text": "hunter2"}], "emit", []),
         (["key: ", *SECRET], "step", ["key: ", *"sk-"]),
         (["key: ", "sk-live-", "hunter2"], "yield", ["key: ", "sk-live-"]),
     ],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from blixard.domain.job_io.job_call import ONE_WAY, CallKind, JobCall, ProgressReport, cut_note
+from blixard.domain.job_io.job_call import ONE_WAY, CallKind, JobCall, ProgressReport
 from blixard.domain.rules.limits import MAX_REPORT_LINE_BYTES, MAX_TIMEOUT_SECONDS
 from blixard.errors import InvalidRequest
 
@@ -27,7 +27,7 @@ class ToldLine(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """Convert the line to the calls that a Python job would make. Every line counts as a heartbeat."""
         calls = []
         if self.progress is not None:
-            report = ProgressReport(self.progress, self.total, cut_note(self.note))
+            report = ProgressReport(self.progress, self.total, self.note)
             calls.append(JobCall(ONE_WAY, CallKind.PROGRESS, msgspec.json.encode(report)))
         if self.extend is not None:
             calls.append(JobCall(ONE_WAY, CallKind.EXTEND, msgspec.json.encode(self.extend)))

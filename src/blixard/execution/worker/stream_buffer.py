@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 
 from blixard.domain.job_io.job_call import YieldedValue
@@ -22,6 +24,7 @@ from blixard.protocol.workers import StreamBatch, StreamReply
 
 MIN_HELD_BYTES = 4
 """A string waits for its successor if it ends with this much of a secret's start. Less would delay ordinary text."""
+Path = tuple[str | int, ...]
 _decode_change = msgspec.json.Decoder(StreamChange).decode
 _decode_yielded = msgspec.json.Decoder(YieldedValue).decode
 
@@ -40,8 +43,8 @@ class StreamBuffer:
         self._number = 1
         self._held: list[StreamChange] = []
         """The changes since a string that may be the start of a secret."""
-        self._tails: dict[str, bytes] = {}
-        """The end of each owner's text that a secret could continue."""
+        self._tails: dict[str, dict[Path, bytes]] = {}
+        """By owner and place in its values, the end of the text that a secret could continue."""
         self._suspects: set[str] = set()
 
     def add(self, payload: bytes) -> None:
@@ -81,6 +84,7 @@ class StreamBuffer:
     def check_yielded(self, payload: bytes) -> None:
         """Refuse a yielded string that completes a secret. It cannot be held, since the generator waits for it."""
         try:
+            check_depth("a value of the stream", payload, "value")
             self._search_secrets(JOB_OWNER, StreamValue(_decode_yielded(payload).value))
         except msgspec.MsgspecError as error:
             raise InvalidRequest(f"invalid call payload: {error}", field="payload") from None
@@ -93,17 +97,21 @@ class StreamBuffer:
         data = bytes(value.value)
         if self._masker.contains_secret(data):
             raise _secret_error()
-        if not data.startswith(b'"'):
-            self._suspects.discard(owner)
-            return
-        text = self._tails.get(owner, b"") + data[1:-1]  # The search decodes JSON's escapes.
-        if self._masker.contains_secret(text):
-            raise _secret_error()
-        self._tails[owner], certain_bytes = self._masker.find_tail(text)
-        if certain_bytes >= MIN_HELD_BYTES:
-            self._suspects.add(owner)
-        else:
-            self._suspects.discard(owner)
+        try:
+            strings = list(_iter_strings(msgspec.json.decode(data), ()))
+        except msgspec.MsgspecError as error:
+            raise InvalidRequest(f"invalid value of the stream: {error}", field="value") from None
+        tails = self._tails.setdefault(owner, {})
+        self._suspects.discard(owner)
+        for path, string in strings:
+            text = tails.pop(path, b"") + string.encode()
+            if self._masker.contains_secret(text):
+                raise _secret_error()
+            tail, certain_bytes = self._masker.find_tail(text)
+            if tail:
+                tails[path] = tail
+            if certain_bytes >= MIN_HELD_BYTES:
+                self._suspects.add(owner)
 
     def release(self) -> None:
         """Make the held changes ready. Consecutive values of an owner become one change."""
@@ -132,6 +140,15 @@ class StreamBuffer:
     def fail(self, error: BlixardError) -> None:
         self.error = self.error or error
         self._held.clear()
+
+
+def _iter_strings(value: object, path: Path) -> Iterator[tuple[Path, str]]:
+    """Yield a value's strings, each with the keys and indexes that lead to it."""
+    if isinstance(value, str):
+        yield path, value
+    elif isinstance(value, dict | list):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _iter_strings(item, (*path, key))
 
 
 def _continues(earlier: StreamChange, later: StreamChange) -> bool:

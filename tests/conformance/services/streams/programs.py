@@ -38,8 +38,8 @@ def draw_program(rng: random.Random) -> Program:
             return Node(kind, name, varies=not is_steady and rng.random() < 0.4)
         if kind == "together":
             return Node(kind, name, tuple(draw(name, depth, ["step"]) for _ in range(rng.randint(2, 3))))
-        # A suspension would abandon the steps beside it, and a nested step's values stay in a retry.
-        may_nest = kind == "step" and depth < 2 and kinds != ["step"]
+        # A suspension would abandon the steps beside it.
+        may_nest = (kind == "step" or (kind == "retried" and not is_steady)) and depth < 2 and kinds != ["step"]
         inner = ["emit", "emit", "optional"] + (["step", "sleep"] if may_nest else [])
         return Node(kind, name, tuple(draw(name, depth + 1, inner) for _ in range(rng.randint(0, 4))))
 
@@ -110,9 +110,12 @@ class Run:
         return [value for task in tasks for value in task.result()]
 
     async def run_retried(self, node):
+        tries = itertools.count()
+
         async def try_once():
             output = await self.run_all(node.body)
-            await self.run_fail(node)
+            if next(tries) == 0:
+                raise ConnectionError
             return output
 
         return await self.job.step_options(retries=1).step_async(node.name, try_once)

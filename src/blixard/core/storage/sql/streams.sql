@@ -60,5 +60,5 @@ WHERE NOT EXISTS (
 -- name: list_last_stream_values
 -- The last :limit values of a job's stream, newest first, each cut to :length characters.
 -- local
-SELECT substr(e.value, 1, :length) FROM jobs CROSS JOIN stream_entries AS e ON e.job = jobs.seq
+SELECT substr(e.value, 1, :length) FROM jobs CROSS JOIN stream_entries AS e ON e.job = jobs.seq AND e.seq > 0
 WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY e.seq DESC LIMIT :limit;

@@ -40,6 +40,7 @@ def chat():
 
 @app.job(secrets=["TOKEN"])
 def leak():
+    blixard.current_job().progress(1, note="." * 490 + os.environ["TOKEN"])
     for part in ("key: ", os.environ["TOKEN"][:8], os.environ["TOKEN"][8:]):
         blixard.current_job().emit(part)
 
@@ -150,8 +151,9 @@ def test_a_split_secret_fails_the_job(app, submit):
     app.client.secrets.set("TOKEN", "sk-live-hunter2")
     seen = []
     with pytest.raises(blixard.JobFailed, match="secrets are never stored"):
-        seen.extend(submit("leak").stream())
+        seen.extend((handle := submit("leak")).stream())
     assert seen == ["key: "]
+    assert "sk-live" not in str(handle.progress())
 
 
 def test_a_long_answer_fits(submit):

@@ -162,6 +162,9 @@ class Trials:
     def try_stream(self):
         return self.api("GET", f"/jobs/held/stream?wait={WAIT}")
 
+    def try_published(self):
+        return self.api("GET", f"/jobs/held/published?key=status&wait={WAIT}")
+
     def try_input(self):
         return self.api("POST", "/jobs/held/input", {"offset": READ_AHEAD_BYTES, "wait": WAIT})
 
@@ -209,6 +212,9 @@ class Trials:
 
     def try_event_stream(self):
         return self.api("GET", "/events?follow=true").start()
+
+    def try_stream_events(self):
+        return self.api("GET", "/jobs/held/stream", Accept="text/event-stream").start()
 
     def try_get_blob(self):
         return self.api("GET", f"/blobs/{self.digest}").start()

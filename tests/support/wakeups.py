@@ -101,8 +101,8 @@ class Subject:
         after = await self.reader.events.start_position(namespace, where, None, follow=True)
         return self.reader.events.next_page(namespace, where, after, wait=60)
 
-    def stream(self, job_id):
-        return self.reader.streams.read(self.reader.queries, NAMESPACE, job_id, wait=60)
+    async def stream(self, job_id):
+        return (await self.reader.streams.read(self.reader.queries, NAMESPACE, job_id, wait=60)).page
 
     def sync(self, **fields):
         return self.reader.workers.sync(NAMESPACE, self.worker.request(wait=3, **fields))

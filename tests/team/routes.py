@@ -30,6 +30,7 @@ ASKED_ELSEWHERE = frozenset(
         "worker_artifacts",
         "worker_call",
         "worker_logs",
+        "worker_streams",
         "worker_link",
         "deliver",
         "connect_sandbox_port",

@@ -35,6 +35,7 @@ IRRELEVANT = {
     },
     "A later attempt cannot observe them": {"progress", "heartbeat", "extend", "cancelled", "check_cancelled"},
     "They return nothing, and test_publishing.py interrupts them": {"publish", "publish_async"},
+    "They return nothing, and test_stream_model.py interrupts them": {"emit", "stream_owner"},
     "They serve adapters, whose own tests interrupt them": {"list_stored_steps", "update_published"},
     "The drawn methods are built on them": {"tell", "ask", "ask_async"},
     "It discards the history, and the life cycle's machine draws it": {"continue_as_new"},

@@ -48,7 +48,8 @@ def test_retry_delays(monkeypatch, error, delays):
         job.skips_delays = False
         with pytest.raises(type(error)):
             job.context.step_options(retries=7).step("a", fail)
-    assert slept == delays
+    jitter = 1 if isinstance(error, blixard.RetryAfter) else 1.25
+    assert all(delay <= actual <= delay * jitter for actual, delay in zip(slept, delays, strict=True))
 
 
 INVALID = {

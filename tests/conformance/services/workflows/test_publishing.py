@@ -1,6 +1,7 @@
 """A replay brings back neither an older published value nor older progress."""
 
 import asyncio
+import contextlib
 import itertools
 import random
 from pathlib import Path
@@ -104,6 +105,21 @@ async def test_a_retry_of_many_calls(rig, stored, status, workflow):
     failed = await rig.run(body, workflow=workflow)
     value_of(await rig.retry(failed.id) if workflow else await rig.retry((await rig.retry(failed.id)).id))
     assert list_changes(stored) == [number % 2 for number in range(count)]
+
+
+async def test_a_cancelled_step_that_runs_again_brings_no_value_back(rig, stored):
+    async def think():
+        job().publish("status", ["thinking", job().attempt])
+        await asyncio.Event().wait()
+
+    async def body():
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(job().step_async("think", think), 0.05)
+        job().publish("status", ["approve?", 0])
+        job().sleep(60)
+
+    value_of(await rig.advance((await rig.run(body, workflow=False)).id, 100))
+    assert list_changes(stored) == ["thinking", "approve?"]
 
 
 @any_job

@@ -47,6 +47,7 @@ async def test_a_worker_s_token_can_only_do_a_worker_s_work(api: Api) -> None:
         "register",
         "sync",
         "worker_logs",
+        "worker_streams",
         "worker_call",
         "worker_artifacts",
         "worker_link",

@@ -31,7 +31,7 @@ NOT_NOTED = {
     "submit_function",
     "report_outbox",
     *("publish_messages", "read_topic"),  # every Celery worker sends events
-    *("register", "goodbye", "sync", "worker_logs", "worker_call", "worker_artifacts"),
+    *("register", "goodbye", "sync", "worker_logs", "worker_call", "worker_streams", "worker_artifacts"),
     "join_cluster",  # its token was noted
     *("begin_sign_in", "sign_in_state"),  # who confirms it is
     "create_sign_in_link",  # its use is

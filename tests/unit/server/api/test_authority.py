@@ -39,6 +39,7 @@ STREAMS = {
     "api/ports/port_forwarding.py forward": "link_page link_websocket e2b_port",
     "api/ports/routes.py connect": "connect_sandbox_port",
     "api/results.py send_results": "batch_results",
+    "api/streams.py send_stream": "stream_events",
     "api/workers.py open_link": "worker_link",
     "dashboard/dashboard.py _watch": "live_page",
     "dashboard/pages/job_log.py download": "log_download",

@@ -54,6 +54,10 @@ CREATE TABLE stream_withdrawals (
     PRIMARY KEY (job, seq)
 ) STRICT, WITHOUT ROWID;
 
+-- The jobs whose current history has emitted values.
+CREATE VIEW open_streams AS
+SELECT job FROM job_streams AS s WHERE has_emitted AND EXISTS (SELECT 1 FROM stream_owners AS o WHERE o.job = s.job);
+
 -- The owners, with whether each is a step whose outcome is stored.
 CREATE VIEW stream_steps AS
 SELECT o.job, o.owner, o.reached, o.owner GLOB 'step *' AND (

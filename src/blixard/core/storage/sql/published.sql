@@ -9,6 +9,7 @@ WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
     AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
     AND coalesce(t.keys, 0) + (old.key IS NULL) <= :max_keys
     AND coalesce(t.size, 0) - coalesce(old.size, 0) + :size <= :max_bytes
+ORDER BY jobs.seq
 ON CONFLICT (job, key) DO UPDATE SET
     attempt = excluded.attempt, number = excluded.number, size = excluded.size, mark = excluded.mark, types = excluded.types,
     value = excluded.value

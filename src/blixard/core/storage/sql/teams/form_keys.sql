@@ -1,7 +1,7 @@
 -- name: delete_old_form_keys
 -- Forget some keys whose forms have expired. Each claim deletes more than it adds.
 -- silent
-DELETE FROM form_keys WHERE rowid IN (SELECT rowid FROM form_keys WHERE claimed_at < :before LIMIT 100);
+DELETE FROM form_keys WHERE rowid IN (SELECT rowid FROM form_keys WHERE claimed_at < :before ORDER BY claimed_at, rowid LIMIT 100);
 
 -- name: claim_form_key
 -- Take a key, unless an earlier request has it.

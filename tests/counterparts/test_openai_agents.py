@@ -20,7 +20,7 @@ from blixard.agents import answer, list_requests
 from blixard.errors import InvalidRequest, JobFailed
 from blixard.openai_agents import DurableRunner
 from blixard.testing import inline
-from tests.support.model_provider import Raw, Reply, refusal, serve_model
+from tests.support.model_provider import Raw, Reply, end_early, refusal, serve_model
 
 app = blixard.App("openai-agents")
 bodies = []
@@ -581,6 +581,15 @@ def test_the_text_of_a_failed_request_is_withdrawn(provider):
     replies = [Reply(broken_text()), Reply(["No", "."])]
     provider.script = lambda request: replies.pop(0)
     job = submit_run(make_agent(), "hi", using=DurableRunner(emit_text=True))
+    assert (job.result(), list(job.stream())) == ("No.", ["No", "."])
+
+
+def test_a_stream_that_ends_early_is_retried(api, run, provider, monkeypatch):
+    # The SDK expects a finish reason only of OpenAI's own servers.
+    monkeypatch.setattr("agents.models.openai_chatcompletions.is_official_openai_base_url", lambda url: True)
+    replies = [Reply(end_early("Yes")), Reply(["No", "."])]
+    provider.script = lambda request: replies.pop(0)
+    job = submit(lambda: finish(run(make_agent(), "hi", DurableRunner(emit_text=True))), retries=0)
     assert (job.result(), list(job.stream())) == ("No.", ["No", "."])
 
 

@@ -20,6 +20,12 @@ class Reply:
     calls: Sequence[tuple[str, dict]] = ()
 
 
+def end_early(*pieces):
+    """The text of a stream whose HTTP body ends properly after these pieces, without the final events."""
+    yield from pieces
+    raise EOFError
+
+
 @dataclass
 class Raw:
     """Any other HTTP response. A ``body`` that is not bytes is sent as JSON."""
@@ -175,6 +181,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def _stream(self, events, is_chat):
         self._start(200, {"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"})
+        with contextlib.suppress(EOFError):
+            self._write_events(events, is_chat)
+        self._write_chunk("")
+
+    def _write_events(self, events, is_chat):
         for number, event in enumerate(events):
             if is_chat:
                 self._write_chunk(f"data: {json.dumps(event)}\n\n")
@@ -184,7 +195,6 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                 )
         if is_chat:
             self._write_chunk("data: [DONE]\n\n")
-        self._write_chunk("")
 
     def _write_chunk(self, text):
         self.wfile.write(f"{len(text):x}\r\n{text}\r\n".encode())

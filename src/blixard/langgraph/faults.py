@@ -6,9 +6,10 @@ from collections import Counter
 from typing import NamedTuple
 
 from langchain_core.exceptions import ModelError
+from langchain_core.outputs import ChatGeneration, LLMResult
 
 from blixard.agents import retries
-from blixard.agents.retries import Fault
+from blixard.agents.retries import EmptyResponse, Fault
 
 _EMPTY_RESPONSES = ("No generation", "'choices'", "Unexpected response type", "'str' object has no attribute 'error'")
 """LangChain reports an empty response with a built-in exception, so only its text tells it from a bug."""
@@ -56,6 +57,19 @@ class Failures:
         if failure.is_model:
             return retries.plan_retry(label, error, count, self._model_retries, _classify_model_error)
         return retries.plan_retry(label, error, count, self._tool_retries, lambda _: Fault(True))
+
+
+def find_missing_answer(response: LLMResult) -> EmptyResponse | None:
+    """Return the error of a model call that LangChain has taken for a success."""
+    if not any(response.generations):
+        return EmptyResponse("the model's provider has sent no choices")
+    first = response.generations[0][0]
+    metadata = first.message.response_metadata if isinstance(first, ChatGeneration) else {}
+    # In a stream of OpenAI's Responses API, the first event adds the id, and only the last one adds the rest.
+    has_begun = metadata.get("model_provider") == "openai" and "id" in metadata
+    if has_begun and metadata.keys().isdisjoint(("model_name", "status", "finish_reason")):
+        return EmptyResponse("the provider's stream has ended before the response was complete")
+    return None
 
 
 def _classify_model_error(error: Exception) -> Fault | None:

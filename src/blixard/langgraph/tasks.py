@@ -17,9 +17,8 @@ from langgraph.errors import GraphBubbleUp, ParentCommand, is_invalid_resume
 
 from blixard.agents.attempt import POLL_SECONDS
 from blixard.agents.context_data import ContextWatch
-from blixard.agents.retries import EmptyResponse
 from blixard.job.current import current_job
-from blixard.langgraph.faults import Failures
+from blixard.langgraph.faults import Failures, find_missing_answer
 from blixard.langgraph.log import RunLog
 from blixard.langgraph.threads import Thread
 
@@ -171,8 +170,7 @@ class TaskTracker(BaseCallbackHandler):
             task.emit(str(chunk.text), run_id)
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
-        if not any(response.generations):
-            error = EmptyResponse("the model's provider has sent no choices")
+        if error := find_missing_answer(response):
             self.on_llm_error(error, run_id=run_id)
             raise error
         task, _location, is_silent = self._scopes.pop(run_id, _Scope())

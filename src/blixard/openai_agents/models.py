@@ -20,6 +20,7 @@ from blixard.openai_agents.scope import Scope, intercept
 Record = dict[str, Any]
 _FAILURES = frozenset(("error", "response.error", "response.failed", "response.incomplete"))
 _EMPTY_BODY = re.compile("has no (choices|attribute '(choices|usage|output)')|^'NoneType' object is not iterable")
+_EARLY_END = "stream ended before receiving a finish_reason"
 _USAGE_FIELDS = ("input_tokens", "input_tokens_details", "output_tokens", "output_tokens_details", "total_tokens")
 _RESPONSE_FIELDS = ("response_id", "request_id", "raw_usage", "end_turn", "checkpoint_reason")
 _TEMPORARY_CODES = frozenset(("server_error", "server_is_overloaded", "rate_limit_exceeded", "vector_store_timeout"))
@@ -90,7 +91,11 @@ async def _call(scope: Scope, request: Any) -> Record:
 
 
 def _classify(error: Exception) -> Fault | None:
-    return Fault(error.is_temporary) if isinstance(error, StreamFailed) else classify(error)
+    if isinstance(error, StreamFailed):
+        return Fault(error.is_temporary)
+    if isinstance(error, ModelBehaviorError) and _EARLY_END in str(error):
+        return Fault(is_temporary=True)
+    return classify(error)
 
 
 @contextlib.contextmanager

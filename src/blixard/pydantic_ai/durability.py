@@ -14,7 +14,7 @@ from pydantic_ai import AgentRunResult, RunContext, UnexpectedModelBehavior, dur
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, WrapRunHandler
 from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
-from pydantic_ai.models import Model
+from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tools import AgentDepsT
 
 from blixard.agents.attempt import get_attempt
@@ -24,6 +24,7 @@ from blixard.errors import StepChanged
 from blixard.job.advice import attach_hint
 from blixard.job.current import current_job, find_current_job
 from blixard.job.steps import JobSuspended
+from blixard.pydantic_ai.clients import disable_retries
 from blixard.pydantic_ai.operations import StepBackend, StepCodec, identify_run
 from blixard.pydantic_ai.waits import RequestsObserver, SignalWaiter, list_waiting_handlers
 from blixard.sdk.connection import current_workflow
@@ -169,6 +170,14 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
             raise
         finally:
             _WAITER.reset(token)
+
+    async def prepare_model_request(
+        self, ctx: RunContext[AgentDepsT], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        request = await super().prepare_model_request(ctx, request_context)
+        if not self.in_durable_context:
+            return request
+        return replace(request, model_settings=disable_retries(request.model, request.model_settings))
 
     def external_event_waiter(self) -> SignalWaiter:
         return _WAITER.get(SignalWaiter(self.name, "", None))

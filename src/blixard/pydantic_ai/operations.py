@@ -17,6 +17,7 @@ from blixard.agents.retries import Fault, PermanentError
 from blixard.agents.tools import run_tool_step
 from blixard.errors import StepChanged
 from blixard.job.current import current_job
+from blixard.pydantic_ai.clients import check_stream_end
 
 __all__ = ["PermanentError", "StepBackend", "StepCodec", "identify_run"]  # Errors that 0.9 has stored name the first.
 
@@ -123,7 +124,17 @@ class StepBackend(durable_exec.JournalCallableOperationBackend[RetryRule]):
             context = dataclasses.replace(params.ctx, usage=_TOOL_USAGE.get())
             return await operation.handler(dataclasses.replace(params, ctx=context))
 
-        handler = call_tool if isinstance(operation.operation_id, durable_exec.ToolsetCallToolId) else operation.handler
+        async def read_stream(params: Any) -> Any:
+            result = await operation.handler(params)
+            check_stream_end(getattr(result, "response", result))  # It may come with its output mode.
+            return result
+
+        handler = operation.handler
+        match operation.operation_id:
+            case durable_exec.ToolsetCallToolId():
+                handler = call_tool
+            case durable_exec.ModelRequestId(streaming=True):
+                handler = read_stream
         identity = _Call(operation.invocation_label)
         return super().bind(dataclasses.replace(operation, handler=handler, cache_identity=identity))
 

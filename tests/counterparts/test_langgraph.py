@@ -3,35 +3,47 @@
 import asyncio
 import contextlib
 import dataclasses
+import datetime as dt
+import enum
 import operator
+import re
 import sqlite3
 import subprocess
 import sys
 import threading
-from collections import Counter
-from typing import Annotated, TypedDict
+import uuid
+from collections import Counter, OrderedDict, defaultdict, deque
+from decimal import Decimal
+from typing import Annotated, Any, NamedTuple, TypedDict
+from zoneinfo import ZoneInfo
 
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ModelFallbackMiddleware
 from langchain.tools import ToolRuntime, tool
+from langchain_core.documents import Document
 from langchain_core.exceptions import ContextOverflowError, ModelRateLimitError
-from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
+from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
-from langgraph.types import Command, interrupt
+from langgraph.runtime import get_runtime
+from langgraph.types import Command, Send, interrupt
+from pydantic import BaseModel, Field, create_model, field_validator
 
 import blixard
 from blixard.agents import answer, list_requests
-from blixard.errors import JobFailed
+from blixard.errors import JobFailed, StepChanged
 from blixard.job.steps import Steps
 from blixard.langgraph import run, run_async
 from blixard.langgraph.log import RunLog
 from blixard.langgraph.saver import StepSaver
+from blixard.langgraph.values import decode, encode
+from blixard.sdk.installed.plain_classes import INSTALLED_PACKAGES
 from blixard.testing import inline
 from tests.support.scripted_chat import ScriptedChat, follow_prompt
 
@@ -285,9 +297,104 @@ def test_each_message_is_stored_once(monkeypatch):
     assert len("".join(stored[-50:])) < 1.2 * len("".join(stored[20:70]))
 
 
-def test_state_that_only_pickle_can_store(start_plain):
-    build = chain(make_node("a", lambda: 1j), make_node("b", fail_first_attempt))
-    assert start_plain(build, {"done": []}, lambda output: repr(output["done"])).result() == "[1j, 'recovered']"
+class Color(enum.StrEnum):
+    RED = "red"
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Line:
+    ends: tuple
+
+
+class Order(BaseModel, extra="allow"):
+    cents: int = Field(alias="euros")
+    details: Any = None
+
+    @field_validator("cents")
+    @classmethod
+    def convert(cls, euros):
+        return 100 * euros
+
+
+VALUES = [
+    *((1, (2,)), {("order", 7)}, frozenset([(1,)]), {(1, 2): 3, 4: 5, "4": 6}, deque([(1,)], 2)),
+    *(Counter("aab"), defaultdict(list, a=[1]), OrderedDict(a=1), 2**70, 1j, float("inf"), 1.0, b"\xff", "\udc80"),
+    *(Decimal("1.10"), dt.datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")), uuid.UUID(int=1), Color.RED),
+    *(Line((Point(1, 2),)), Order(euros=1, details=Line(()), note=(1,)), Document("text", metadata={"span": (1, 2)})),
+    *(ToolMessage("", tool_call_id="1", artifact={(1,)}), Send("a", (1,), timeout=5), {"nested": [Counter("a")]}),
+]
+
+
+@pytest.fixture(params=[False, True], ids=["bundled", "installed"])
+def is_installed(request):
+    INSTALLED_PACKAGES.update(["shop"] if request.param else [])
+    yield request.param
+    INSTALLED_PACKAGES.clear()
+
+
+@pytest.mark.usefixtures("is_installed")
+def test_values_arrive_equal(start_plain):
+    def compare(state):
+        interrupt("?")
+        return {"done": [state["done"] == [VALUES]]}
+
+    job = start_plain(chain(make_node("a", lambda: VALUES), ("b", compare)), {"done": []}, repr)
+    answer_first(job, "yes")
+    assert job.result() == repr({"done": [VALUES, True]})
+
+
+def test_only_a_bundled_job_uses_pickle(start_plain, is_installed):
+    pattern = re.compile("a")
+    job = start_plain(chain(make_node("a", lambda: pattern), make_node("b", fail_first_attempt)), {"done": []}, repr)
+    if is_installed:
+        with pytest.raises(JobFailed, match=r"ValueRefused.*node a.*Pattern"):
+            job.result()
+    else:
+        assert job.result() == repr({"done": [pattern, "recovered"]})
+    assert calls["a"] == 1
+
+
+@pytest.mark.parametrize("is_installed", [True], indirect=True)
+@pytest.mark.usefixtures("is_installed")
+def test_installed_app_builds_only_its_own_objects():
+    mark = pytest.mark.usefixtures.mark
+    INSTALLED_PACKAGES.add("_pytest")  # as if the app were this package, in site-packages
+    stored = encode(mark)
+    assert decode(stored) == mark
+    INSTALLED_PACKAGES.remove("_pytest")
+    for form in (stored, ["pickle", "N."]):
+        with pytest.raises(StepChanged, match="cannot load"):
+            decode(form)
+
+
+def test_new_fields_get_their_defaults(monkeypatch):
+    stored = encode([Order(euros=1), Line(())])
+    order = create_model("Order", __base__=Order, __module__=__name__, tags=(list, Field(default_factory=list)))
+    line = dataclasses.make_dataclass("Line", ["ends", ("width", int, 1)], slots=True, module=__name__)
+    monkeypatch.setitem(globals(), "Order", order)
+    monkeypatch.setitem(globals(), "Line", line)
+    assert decode(stored) == [order(euros=1), line(())]
+
+
+def test_value_of_a_local_class_is_refused(start_plain):
+    @dataclasses.dataclass
+    class Local:
+        pass
+
+    with pytest.raises(JobFailed, match=r"ValueRefused.*node a.*Local"):
+        start_plain(chain(make_node("a", Local), make_node("b")), {"done": []}, repr).result()
+    assert calls == {"a": 1}
+
+
+def test_result_that_is_too_large_is_computed_once(start_plain):
+    with pytest.raises(JobFailed, match=r"LimitExceeded.*node large.*MAX_STEP_BYTES"):
+        start_plain(chain(make_node("large", lambda: "x" * 17 * 2**20)), {"done": []}).result()
+    assert calls == {"large": 1}
 
 
 def test_secret_is_not_stored():
@@ -397,6 +504,46 @@ def test_thread_in_memory_is_restored_for_the_next_run():
         return last_text(graph.get_state(THREAD).values)
 
     assert (submit(body).result(), calls) == ("a b", {"model": 4, "a": 1})
+
+
+class Chat(TypedDict):
+    done: Annotated[list, operator.add]
+    name: str
+    notes: Annotated[list, DeltaChannel(lambda notes, writes: [*notes, *writes], snapshot_frequency=3)]
+
+
+def test_thread_in_memory_keeps_what_earlier_jobs_have_stored():
+    def greet(state):
+        return {"done": [interrupt("?"), state["name"], state["notes"]] if state["done"] else []}
+
+    def count(state):
+        return {"done": [len(state["done"])]}
+
+    def counted(_state):
+        return {"done": counter.invoke({"done": []})["done"][-1:]}
+
+    counter = chain(("count", count))(checkpointer=True)
+    build = StateGraph(Chat).add_sequence([greet, counted]).add_edge(START, "greet").compile
+    savers = [InMemorySaver()]
+    build(savers[0]).invoke({"name": "Ann", "notes": 0}, THREAD)
+    for note in range(1, 5):
+        build(savers[0]).update_state(THREAD, {"notes": note}, as_node="counted")
+    job = submit(lambda: run(build(savers[-1]), {"done": []}, THREAD)["done"])
+    savers.append(InMemorySaver())
+    answer_first(job, "yes")
+    assert job.result() == [0, "yes", "Ann", [0, 1, 2, 3, 4], 1]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_thread_id_that_changes_names_the_remedy(is_async):
+    def body():
+        graph = chain(make_node("ask", lambda: interrupt("?")))(InMemorySaver())
+        return (run_async if is_async else run)(graph, {"done": []}, {"configurable": {"thread_id": uuid.uuid4()}})
+
+    job = submit(body, asynchronous if is_async else blocking)
+    answer_first(job, "yes")
+    with pytest.raises(JobFailed, match=r"(?s)StepChanged.*thread_id.*current_job\(\)\.id"):
+        job.result()
 
 
 def advance_thread(path):
@@ -586,23 +733,38 @@ def test_changes_of_the_context_are_replayed(start, is_nested):
     assert start(build, given, then, make_context=make_shop).result() == ["tea", "fragile", "milk"]
 
 
-def test_overlapping_changes_fail_only_a_replay(start_plain):
-    barrier = threading.Barrier(2)
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_overlapping_changes_fail_only_a_replay(start_plain, monkeypatch, is_interrupted):
+    barrier, has_written, put_writes = threading.Barrier(2), threading.Event(), StepSaver.put_writes
 
-    @tool
-    def meet(text: str, runtime: ToolRuntime[Shop]) -> str:
-        """Change the context beside another call."""
-        barrier.wait()
-        runtime.context.basket.append(text)
-        barrier.wait()
-        return interrupt("sure?") if text == "ask" else text
+    def report(saver, config, writes, *arguments, **options):
+        put_writes(saver, config, writes, *arguments, **options)
+        if ("done", ["peer"]) in writes:
+            has_written.set()
 
-    build = make_agent(meet, context_schema=Shop)
-    assert start_plain(build, prompt("meet:a meet:b"), last_text, make_context=Shop).result() == "a b"
-    job = start_plain(build, prompt("meet:a meet:ask"), last_text, make_context=Shop)
-    answer_first(job, "yes")
+    def work(name):
+        basket = get_runtime().context.basket
+        if is_interrupted:
+            basket.append(name)
+            interrupt(name)
+        barrier.wait()
+        basket.append(name)
+        barrier.wait()
+        if name == "crash" and has_written.wait(30):
+            raise OSError("crash")
+        return name
+
+    def start(*names):
+        build = fan_out(*(make_node(name, lambda name=name: work(name)) for name in names))
+        job = start_plain(build, {"done": []}, make_context=Shop)
+        for _ in list_requests(job):
+            answer_first(job, "yes")
+        return job
+
+    monkeypatch.setattr(StepSaver, "put_writes", report)
+    assert start("a", "b").result() == ["a", "b"]
     with pytest.raises(JobFailed, match="overlapped"):
-        job.result()
+        start("peer", "crash").result()
 
 
 def test_text_of_finished_nodes_stays(start):

@@ -125,7 +125,7 @@ class Attempt:
             token = _STEP_SCOPE.set(_Scope(key, Callers()))
             try:
                 # The adapter restores the types itself, and workers of release 0.9 can replay only plain JSON.
-                return _to_plain(await body(), name)
+                return to_plain(await body(), name)
             finally:
                 _STEP_SCOPE.reset(token)
 
@@ -180,7 +180,8 @@ def _draw(_identity: str) -> str:
     return secrets.token_hex(16)
 
 
-def _to_plain(result: object, name: str) -> object:
+def to_plain(result: object, name: str) -> object:
+    """Return a step's result as plain JSON. One that is too large fails the job without retries."""
     data = require_json(result, f"the result of step {name!r}")
     try:
         check_step_value(len(data))

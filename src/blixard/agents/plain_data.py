@@ -182,7 +182,7 @@ def _make_edit(action: str, path: _Path, arguments: list[object]) -> Iterator[Ed
     with contextlib.suppress(Exception):  # Other objects may raise anything when they are inspected.
         data, stored_types = _write(_Arguments([path, *values]))
         classes = set(_list_classes([_copy_value([path, *values])]))
-        names = sorted(f"{cls.__module__}:{cls.__qualname__}" for cls in classes if _is_own(cls))
+        names = sorted(f"{cls.__module__}:{cls.__qualname__}" for cls in classes if is_own_class(cls))
         yield {"action": action, "data": data.decode(), "types": stored_types, "classes": names}
 
 
@@ -198,7 +198,7 @@ def _list_classes(copies: Iterable[Any]) -> Iterator[type]:
                 yield from _list_classes(map(_copy_value, each.source))
 
 
-def _is_own(cls: type) -> bool:
+def is_own_class(cls: type) -> bool:
     """Return whether a class is the project's. Stored data must not make an installed app build a library's objects."""
     path = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
     is_library = cls.__module__.partition(".")[0] in {*sys.stdlib_module_names, "blixard"} - {"__main__"}
@@ -210,7 +210,7 @@ def _is_own(cls: type) -> bool:
 
 def apply_edit(context: object, edit: Edit) -> None:
     """Repeat a change. Raises ``NotCarried``, or a built-in error if the object has no such place."""
-    classes = [cls for cls in map(find_class, edit["classes"]) if cls is not None and _is_own(cls)]
+    classes = [cls for cls in map(find_class, edit["classes"]) if cls is not None and is_own_class(cls)]
     try:
         path, *arguments = _read(edit, classes)
     except ClassNotAnnotated:  # Listing the annotations takes longer.

@@ -6,7 +6,8 @@ import threading
 from collections.abc import Iterable
 from typing import Any, NamedTuple, NoReturn  # An entry may hold any value.
 
-from blixard.agents.attempt import make_step_name
+from blixard.agents.attempt import make_step_name, to_plain
+from blixard.errors import InvalidRequest, LimitExceeded, ValueRefused
 from blixard.job.current import current_job
 from blixard.job.units import enter_units
 from blixard.langgraph.parts import Part, Parts
@@ -33,6 +34,8 @@ class RunLog:
         self._graph_name = graph_name
         self._suffix = f" [{key[:12]}]"
         self._count = 0
+        self._refusal: InvalidRequest | None = None
+        """Why a node's writes were not stored. LangGraph stores them in the background, and would continue."""
         self._lock = threading.Lock()  # An entry refers to the parts of those before it.
 
     def read(self) -> list[Entry]:
@@ -50,12 +53,27 @@ class RunLog:
 
     def append(self, label: str, kind: str, data: object = None, values: Iterable[object] = ()) -> Entry:
         with self._lock:
-            new: dict[str, Part] = {}
+            if self._refusal is not None and kind == "checkpoint":
+                raise self._refusal
+            name = self._make_name(label)
+            try:
+                outcome = self._make_outcome(name, kind, data, values)
+            except (LimitExceeded, ValueRefused) as error:
+                self._refusal = self._refusal or (error if kind == "writes" else None)
+                raise
+            return self._run_step(name, outcome)
+
+    def _make_outcome(self, name: str, kind: str, data: object, values: Iterable[object]) -> object:
+        new: dict[str, Part] = {}
+        try:
             ids = [self.parts.split(value, new) for value in values]
-            return self._run_step(self._make_name(label), {"kind": kind, "data": data, "values": ids, "parts": new})
+        except ValueRefused as error:
+            raise ValueRefused(f"{name}: {error.message}", hint=error.hint) from error.__cause__
+        return to_plain({"kind": kind, "data": data, "values": ids, "parts": new}, name)
 
     def fail(self, error: Exception) -> NoReturn:
         """Store the run's error and raise it, so that a job that handles it takes the same path in a replay."""
+        error = self._refusal or error  # The checkpoint with the same value may have failed first, but names no node.
         with self._lock:
             self._run_step(self._make_name("failure"), error)
         raise error

@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 from typing import Any, NamedTuple  # A graph's state may hold any value.
 
+import msgspec
 from langchain_core.messages import BaseMessage
-from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Send
 
-Part = list[str]
-"""A kind, followed by the data or by the ids of other parts. Its id is a digest of that."""
+from blixard.langgraph.values import decode, encode
+
+Part = list[Any]
+"""A kind, followed by a value's form or by the ids of other parts. Its id is a digest of that."""
 _CONTAINERS = (list, dict, BaseMessage, Send)
 _REFERENCE = "blixard part"
 
@@ -26,8 +28,6 @@ class Parts:
 
     def __init__(self) -> None:
         self.stored: dict[str, Part] = {}
-        # A graph without a checkpointer may hold any object. Steps already store their errors as pickles.
-        self._serde = JsonPlusSerializer(pickle_fallback=True, allowed_msgpack_modules=True)
 
     def split(self, value: Any, new: dict[str, Part]) -> str:
         """Return the id of a value, and add the parts that are not stored yet to ``new``."""
@@ -41,20 +41,19 @@ class Parts:
             return self._add(["dict", self.split(list(value), new), self.split(list(value.values()), new)], new)
         if type(value) is Send and value.timeout is None:
             return self._add(["send", value.node, self.split(value.arg, new)], new)
-        kind, data = self._serde.dumps_typed(value)
-        # Unlike Base64, this leaves text readable for the check that no secret is stored.
-        return self._add(["value", kind, data.decode("latin-1")], new)
+        return self._add(["value", encode(value)], new)
 
     def _add(self, part: Part, new: dict[str, Part]) -> str:
-        part_id = hashlib.sha256(" ".join(part).encode()).hexdigest()[:24]
+        part_id = hashlib.sha256(msgspec.json.encode(part)).hexdigest()[:24]
         if part_id not in self.stored:
             new[part_id] = part
         return part_id
 
     def load(self, part_id: str) -> Any:
-        kind, first, second = self.stored[part_id]
+        kind, *content = self.stored[part_id]
         if kind == "value":
-            return self._serde.loads_typed((first, second.encode("latin-1")))
+            return decode(*content)
+        first, second = content
         if kind == "dict":
             return dict(zip(self.load(first), self.load(second), strict=True))
         if kind == "send":
@@ -66,10 +65,12 @@ class Parts:
         return items[::-1]
 
     def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
-        return (_REFERENCE, obj.id.encode()) if isinstance(obj, Reference) else self._serde.dumps_typed(obj)
+        return (
+            (_REFERENCE, obj.id.encode()) if isinstance(obj, Reference) else ("form", msgspec.json.encode(encode(obj)))
+        )
 
     def loads_typed(self, data: tuple[str, bytes]) -> Any:
-        return self.load(data[1].decode()) if data[0] == _REFERENCE else self._serde.loads_typed(data)
+        return self.load(data[1].decode()) if data[0] == _REFERENCE else decode(msgspec.json.decode(data[1]))
 
 
 def _is_record(value: dict[object, object]) -> bool:

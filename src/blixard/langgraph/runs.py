@@ -24,7 +24,8 @@ from blixard.agents.approvals import Listener, Request, Timeout, wait_for_answer
 from blixard.agents.attempt import get_attempt
 from blixard.agents.context_data import apply_changes, mark_skipped
 from blixard.agents.runs import AmbiguousRun
-from blixard.errors import UnsafeRun
+from blixard.errors import StepChanged, UnsafeRun
+from blixard.job.advice import add_hint
 from blixard.job.calls import warn
 from blixard.job.current import current_job
 from blixard.job.fingerprints import Fingerprint
@@ -38,6 +39,10 @@ from blixard.langgraph.threads import RUN_MARK, Thread, has_finished
 T = TypeVar("T")
 Graph = Pregel[Any, Any, Any, Any]
 _INTERRUPTS = "__interrupt__"
+_IDENTITY_HINT = (
+    "a graph's input and thread_id must be equal in every attempt, so use current_job().id as the thread_id, or draw "
+    "one in a step"
+)
 
 
 def refuse_breakpoints() -> UnsafeRun:
@@ -74,7 +79,11 @@ class GraphRun:
         run = attempt.add_run(name, run_id)
         self._caller = run.describe_caller(self.context)
         with attempt.running():
-            key = await attempt.identify_run(name, run_id, lambda: digest, run, is_async=self.is_async)
+            try:
+                key = await attempt.identify_run(name, run_id, lambda: digest, run, is_async=self.is_async)
+            except StepChanged as error:
+                add_hint(error, _IDENTITY_HINT)
+                raise
             self._prepare(key, run_id or current_job().id)
             if end := await self._replay(await self._call(self._log.read)):
                 return self._log.parts.load(end.values[0])
@@ -119,8 +128,9 @@ class GraphRun:
     async def _replay(self, entries: list[Entry]) -> Entry | None:
         """Restore the run, with its waits, before the graph continues. Return its last entry if it has ended."""
         if self._thread.is_shared and not entries:
-            latest = await self._read_latest()
-            entries = [await self._append("thread", latest and latest.checkpoint["id"])]
+            latest, saver = await self._read_latest(), self._thread.saver
+            inherited = saver.export_thread(latest) if latest and isinstance(saver, StepSaver) else ()
+            entries = [await self._append("thread", latest and latest.checkpoint["id"], *inherited)]
         for entry in entries:
             if isinstance(self._thread.saver, StepSaver):
                 self._thread.saver.apply(entry)

@@ -52,6 +52,8 @@ RECORD_CLASSES = _qualify(
     }
 )
 """Their methods are harmless with any attributes: none opens a file or a connection, or evaluates text."""
+INSTALLED_PACKAGES: set[str] = set()
+"""The top-level package of the installed app that this process runs. It is empty in all other processes."""
 CONTAINERS = (str, bytes, int, float, tuple, frozenset, set, list, dict)
 _FIELD_TYPES = (MemberDescriptorType, GetSetDescriptorType, type(vars(namedtuple("Row", "field"))["field"]))  # noqa: PYI024 -- only its descriptor is needed
 _UNUSED_METHODS = {"__new__", "__init__", "__post_init__", "__annotate_func__"}

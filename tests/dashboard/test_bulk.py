@@ -1,5 +1,7 @@
 """Ticked jobs take the path of a filter, and a confirmed action covers at most what its preview covered."""
 
+import re
+
 import pytest
 
 from blixard.server.dashboard.pages import jobs_bulk
@@ -167,3 +169,52 @@ async def test_the_retry_of_one_job_keeps_its_time(store, admin):
     assert (await store.ask("GET", f"/jobs/{job}"))["run_at"] == due
     await admin.submit(page.form("/run"))
     assert (await store.ask("GET", f"/jobs/{job}"))["run_at"] < due
+
+
+async def test_a_cancellation_says_first_that_dependents_follow(store, admin):
+    first = await store.submit("root")
+    await store.submit("always", job={"after": [{"job": first, "on": "ended"}]})
+    assert "cancelled too" not in (await preview_ticked(admin, "root", "Cancel…")).text
+    assert "cancelled too" not in (await admin.open(f"jobs/{first}")).text
+    dependent = await store.submit("leaf", job={"after": [{"job": first}]})
+    assert "cancelled too" not in (await preview_ticked(admin, "", "Cancel…", [dependent, first])).text
+    preview = await preview_ticked(admin, "root", "Cancel…")
+    assert "1 job will be cancelled" in preview.text
+    assert "cancelled too" in preview.text
+    assert "cancelled too" in await confirm(admin, preview)
+    assert await get_states(store, [dependent]) == ["cancelled"]
+
+
+async def test_the_page_of_a_job_says_what_happens_to_its_dependents(store, admin):
+    first = await store.submit("root")
+    dependent = await store.submit("leaf", job={"after": [{"job": first}]})
+    page = await admin.open(f"jobs/{first}")
+    assert "cancelled too" in page.text
+    page = await admin.submit(page.form("/cancel"))
+    assert "Job cancelled. Jobs that depend on it, and its children, are cancelled too." in page.text
+    assert f"retry --pipeline {first}" in page.text
+    page = await admin.submit(page.form("/retry"))
+    assert "The job will run again. Jobs that depend on it stay cancelled" in page.text
+    assert await get_states(store, [first, dependent]) == ["pending", "cancelled"]
+
+
+async def test_a_retry_says_that_dependents_stay_cancelled(store, admin):
+    first = await store.submit("root")
+    dependent = await store.submit("leaf", job={"after": [{"job": first}]})
+    await store.finish(await store.start(), "failed")
+    both = await preview_ticked(admin, "state:failed,cancelled", "Retry…", [dependent, first])
+    assert "stay cancelled" not in both.text
+    preview = await preview_ticked(admin, "root", "Retry…")
+    for text in (preview.text, await confirm(admin, preview)):
+        assert "stay cancelled; to retry them too, select them under the filter state:failed,cancelled" in text
+
+
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize(("late", "role"), [(0, "status"), (1, "status"), (2, "alert")])
+async def test_a_confirmation_that_comes_too_late_says_so(store, admin, late, role):
+    ids = [await store.submit("mail") for _ in range(2)]
+    preview = await admin.open("jobs/all?action=cancel&filter=mail")
+    await cancel(store, ids[:late])
+    result = await admin.submit(preview.form("jobs/all"))
+    assert re.findall(r'class="said[^"]*" role="(\w+)"', result.response.text) == [role]
+    assert re.findall(r"(\d) previewed jobs? had already ended", result.text) == ([str(late)] if late else [])

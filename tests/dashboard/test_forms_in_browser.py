@@ -101,3 +101,15 @@ def test_a_limit_and_the_export_are_visible(browser, site, width):
         expect(page.get_by_text("7 at a time").filter(visible=True)).to_have_count(1)
         page.goto("/ui/jobs")
         expect(page.get_by_role("link", name="CSV")).to_be_visible()
+
+
+def test_the_values_of_settings_have_room(browser, site, width):
+    with open_tab(browser, site.url, width=width) as page:
+        page.goto("/ui/settings")
+        # This server does not list its settings.
+        row = '<td class="mono">webhooks.allow_private_addresses_and_more</td><td class="mono">"/var/lib/blixard"</td>'
+        table = f'<section class="card"><table class="dense settings"><tr>{row}</tr></table></section>'
+        room = page.locator("main").evaluate(
+            "(main, html) => { main.innerHTML = html; return main.querySelector('td + td').offsetWidth }", table
+        )
+        assert room > 120

@@ -86,3 +86,18 @@ async def test_a_failed_test_of_a_webhook_looks_like_a_failure(store, monkeypatc
     bad = await user.submit(good.form("/test"))
     assert ['class="said problem"' in page.response.text for page in (good, bad)] == [False, True]
     assert "The test failed. The receiver responded with status 500." in bad.text
+
+
+async def test_events_propose_a_name_that_has_some(api):
+    await api.submit(name="shop.map_tiles")
+    assert "Did you mean shop.map_tiles ?" in await show(api, "events?name=map_tiles")
+    page = await api.client.get(f"{UI}events?name=map_tiles&type=submitted")
+    assert "events?type=submitted&amp;name=shop.map_tiles" in page.text
+    assert "Did you mean" not in await show(api, "events?name=shop.map_tiles&type=failed")
+
+
+@pytest.mark.parametrize("text", ["-1", "0", "1.5", "10000000000"])
+async def test_a_wrong_concurrency_is_answered_with_its_range(store, text):
+    user = await store.log_in("admin")
+    form = next(form for form in (await user.open("queues")).forms if "concurrency" in form.fields)
+    assert "between 1 and 1000000" in (await user.submit(form, concurrency=text)).text

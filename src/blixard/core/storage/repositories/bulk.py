@@ -42,6 +42,14 @@ class BulkRepository(Repository):
         rows = await self._read("find_changed_after", namespace, ids, position=position)
         return {as_text(row[0]): as_optional_text(row[1]) for row in rows}
 
+    async def list_cancelled_along(self, namespace: str, ids: Sequence[str], limit: int) -> list[str]:
+        """Return other jobs that a cancellation of these would cancel: direct dependents and children."""
+        return [as_text(row[0]) for row in await self._read("list_cancelled_along", namespace, ids, limit=limit)]
+
+    async def list_cancelled_dependents(self, namespace: str, ids: Sequence[str], limit: int) -> list[str]:
+        """Return other jobs that depend directly on these, and that a retry of these would leave cancelled."""
+        return [as_text(row[0]) for row in await self._read("list_cancelled_dependents", namespace, ids, limit=limit)]
+
     async def _read(self, statement: str, namespace: str, ids: Sequence[str], **params: str | int) -> list[Row]:
         if not ids:
             return []

@@ -9,6 +9,7 @@ from blixard.protocol import routes
 from blixard.protocol.events import EventFilter, StreamEvent
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
+from blixard.server.dashboard.pages.jobs_hints import find_similar_names
 
 ROWS = 100
 MAX_READS = 40
@@ -37,6 +38,7 @@ async def show(request: PageRequest) -> Response:
         of_sandboxes=SANDBOX_EVENT_TYPES,
         wanted=event_type,
         name=name,
+        proposals=await find_similar_names(request, name) if name and not (visible or before) else [],
         older=f"events?{query}&before={older}" if older else "",
         is_first=not before,
         is_partial=bool(older) and len(visible) < ROWS,

@@ -13,7 +13,7 @@ from blixard.domain.step import StepKind
 from blixard.domain.text.spec_text import describe_binary, describe_call, describe_options, find_declared_call
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
-from blixard.protocol.bulk import RerunRequest
+from blixard.protocol.bulk import BulkAction, RerunRequest
 from blixard.protocol.jobs import JobDetail, JobView, RetryQuery, SignalRequest
 from blixard.protocol.jobs.recent_history import collapse_history
 from blixard.protocol.routes import PREFIX
@@ -23,12 +23,14 @@ from blixard.server.dashboard.graph import lay_out
 from blixard.server.dashboard.page_request import PageRequest, get_first, read_json, url_quote
 from blixard.server.dashboard.pages.job_log import read_tail
 from blixard.server.dashboard.pages.job_runs import find_baseline_run, list_runs
+from blixard.server.dashboard.pages.jobs_bulk import INCLUDE_DEPENDENTS
 from blixard.server.dashboard.remedies import explain
 from blixard.server.dashboard.timeline import build_node_bars, build_timeline
 from blixard.server.dashboard.tracebacks import fold_traceback
 
 MAX_ARTIFACTS = 200
 STREAM_ROWS = 50
+CASCADE = "Jobs that depend on it, and its children, are cancelled too."
 
 
 async def show(request: PageRequest) -> Response:
@@ -40,6 +42,8 @@ async def show(request: PageRequest) -> Response:
     graph = lay_out(tree)
     boxes = graph.boxes if graph else []
     history = collapse_history(job)
+    may_cancel = request.can(routes.CANCEL) and not job.state.is_terminal and not job.cancel_requested
+    may_retry = request.can(routes.RETRY) and job.state in REOPENABLE
     return request.render(
         "job.html",
         job=job,
@@ -69,8 +73,11 @@ async def show(request: PageRequest) -> Response:
         commands=example_commands(request, job),
         awaited=_list_awaited(job),
         more_inputs=len(stored.inputs) - MAX_ARTIFACTS,
-        may_cancel=request.can(routes.CANCEL) and not job.state.is_terminal and not job.cancel_requested,
-        may_retry=request.can(routes.RETRY) and job.state in REOPENABLE,
+        may_cancel=may_cancel,
+        cascade=CASCADE if may_cancel and await _has_dependents(request, BulkAction.CANCEL, job.id) else "",
+        may_retry=may_retry,
+        leaves_cancelled=may_retry and await _has_dependents(request, BulkAction.RETRY, job.id),
+        include_dependents=INCLUDE_DEPENDENTS,
         may_run_now=request.can(routes.RETRY) and is_delayed(job, request.now),
         may_rerun=request.can(routes.RERUN),
         may_signal=request.can(routes.SIGNAL),
@@ -90,17 +97,23 @@ def is_delayed(job: JobView, now: dt.datetime) -> bool:
     return job.state is JobState.PENDING and job.run_at > now and job.outcome is not OutcomeKind.SUSPENDED
 
 
+async def _has_dependents(request: PageRequest, action: BulkAction, job_id: str) -> bool:
+    return bool(await request.context.plane.bulk.list_dependents(request.access.namespace, action, [job_id]))
+
+
 async def cancel(request: PageRequest) -> Response:
+    cascades = await _has_dependents(request, BulkAction.CANCEL, request.parameters["job_id"])
     reply = await request.call(routes.CANCEL, job_id=request.parameters["job_id"])
-    return request.redirect(
-        f"jobs/{reply.id}", "Job cancelled." if reply.state.is_terminal else "Cancellation requested."
-    )
+    message = "Job cancelled." if reply.state.is_terminal else "Cancellation requested."
+    return request.redirect(f"jobs/{reply.id}", f"{message} {CASCADE}" if cascades else message)
 
 
 async def retry(request: PageRequest) -> Response:
     job = await request.call(routes.RETRY, query=RetryQuery(keep_time=True), job_id=request.parameters["job_id"])
-    is_later = is_delayed(job, request.now)
-    return request.redirect(f"jobs/{job.id}", f"The job will run {'at its time' if is_later else 'again'}.")
+    message = f"The job will run {'at its time' if is_delayed(job, request.now) else 'again'}."
+    if await _has_dependents(request, BulkAction.RETRY, job.id):
+        message += f" Jobs that depend on it stay cancelled; {INCLUDE_DEPENDENTS}."
+    return request.redirect(f"jobs/{job.id}", message)
 
 
 async def run_now(request: PageRequest) -> Response:

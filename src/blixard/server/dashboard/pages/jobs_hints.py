@@ -20,11 +20,12 @@ async def propose_filters(request: PageRequest, text: str) -> list[str]:
             parse_filter(joined, request.now)
             proposals.append(joined)
         if name := parse_filter(text, request.now).name:
-            proposals += [replace_name(text, other) for other in await _find_similar_names(request, name)]
+            proposals += [replace_name(text, other) for other in await find_similar_names(request, name)]
     return proposals
 
 
-async def _find_similar_names(request: PageRequest, name: str) -> list[str]:
+async def find_similar_names(request: PageRequest, name: str) -> list[str]:
+    """Return the job names that contain a name, unless jobs have exactly that name."""
     suggest, namespace = request.context.plane.queries.suggest, request.access.namespace
     names = await suggest(namespace, "names", name, MAX_NAMES_PROPOSED)
     names += await suggest(namespace, "names", "", MAX_NAMES_READ)

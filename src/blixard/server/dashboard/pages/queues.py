@@ -6,6 +6,7 @@ from blixard.core.services.jobs.backlog import DUE, NOT_DUE
 from blixard.domain.backlog import Cause
 from blixard.domain.job_limits import LimitRule, WhenOver
 from blixard.domain.quota import format_amount, iter_limits
+from blixard.domain.rules.limits import MAX_CONCURRENCY
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.server.api.http.response import Response
@@ -97,7 +98,8 @@ def read_rule(fields: dict[str, list[str]], old: LimitRule) -> LimitRule:
     """Return ``old`` with the edited fields. Its other settings stay as long as they have something to apply to."""
     concurrency = get_first(fields, "concurrency", str(old.concurrency or "")).strip()
     if concurrency and not (concurrency.isascii() and concurrency.isdecimal() and len(concurrency) < 10):
-        raise InvalidRequest(f"{concurrency[:40]!r} is not an integer", field="concurrency")
+        message = f"concurrency must be an integer between 1 and {MAX_CONCURRENCY}, got {concurrency[:40]!r}"
+        raise InvalidRequest(message, field="concurrency")
     rate = get_first(fields, "rate", old.rate or "").strip()
     return LimitRule(
         concurrency=int(concurrency) if concurrency else None,

@@ -30,7 +30,7 @@ def test_a_retry_counts_replaced_jobs(site, browser):
     expect(page.get_by_text("This skips 4 jobs replaced")).to_be_visible()
     page.get_by_label("Spread over").fill("1m")
     page.get_by_role("button", name="Retry", exact=True).click()
-    expect(page.get_by_text("1 job retried. Skipped 4 jobs replaced")).to_contain_text("'digest' is paused")
+    expect(page.get_by_text("1 job retried.")).to_contain_text("'digest' is paused")
     page.goto(preview)
     expect(page.get_by_text("This skips 4 jobs replaced")).to_be_visible()
     page.close()

@@ -767,6 +767,73 @@ def test_overlapping_changes_fail_only_a_replay(start_plain, monkeypatch, is_int
         start("peer", "crash").result()
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_changes_beside_an_interrupt_are_replayed(start, is_nested):
+    barrier, shops = threading.Barrier(2), []
+
+    def make_shop():
+        shops.append(Shop())
+        return shops[-1]
+
+    @tool
+    def meet(text: str, runtime: ToolRuntime[Shop]) -> str:
+        """Change the context while the other call is running, which then asks twice."""
+        if len(shops) == 1:
+            barrier.wait()
+            runtime.context.basket.extend(["tea"] if text == "tea" else [])
+            barrier.wait()
+        if text == "ask":
+            runtime.context.basket.extend([interrupt("first?"), interrupt("second?")])
+        return text
+
+    given, build = prompt("meet:tea meet:ask"), make_agent(meet, context_schema=Shop)
+    if is_nested:
+        agent = build()
+        given, build = {"done": []}, chain(make_node("outer", lambda text=given: last_text(agent.invoke(text))))
+    job = start(build, given, lambda _: shops[-1].basket, make_context=make_shop)
+    answer_first(job, "milk")
+    answer_first(job, "rice")
+    assert job.result() == ["tea", "milk", "rice"]
+
+
+@pytest.mark.parametrize("start_plain", ["async-none"], indirect=True)
+def test_changes_beside_a_retried_tool_are_replayed(start_plain):
+    barrier, shops = threading.Barrier(2), []
+
+    @tool
+    def meet(text: str, runtime: ToolRuntime[Shop]) -> str:
+        """Change the context while the other call is running, which then fails once."""
+        calls[text] += 1
+        if calls[text] == 1:
+            barrier.wait()
+            runtime.context.basket.extend(["tea"] if text == "tea" else [])
+            barrier.wait()
+        return text if text == "tea" else str(1 / (calls[text] - 1))
+
+    job = start_plain(
+        make_agent(meet, context_schema=Shop),
+        prompt("meet:tea meet:flaky"),
+        lambda _: fail_first_attempt(shops[-1].basket),
+        make_context=lambda: shops.append(Shop()) or shops[-1],
+        tool_retries=1,
+    )
+    assert job.result() == ["tea"]
+
+
+def test_changes_before_an_interrupt_stay_as_they_do_outside_a_job(start_plain):
+    def ask():
+        basket = get_runtime().context.basket
+        basket.append("before")
+        return [*basket, interrupt("?")]
+
+    build, shop = chain(make_node("ask", ask)), Shop()
+    graph = build(InMemorySaver())
+    graph.invoke({"done": []}, THREAD, context=shop)
+    job = start_plain(build, {"done": []}, make_context=Shop)
+    answer_first(job, "yes")
+    assert job.result() == graph.invoke(Command(resume="yes"), THREAD, context=shop)["done"]
+
+
 def test_text_of_finished_nodes_stays(start):
     @tool
     def delegate(text: str) -> str:

@@ -148,14 +148,19 @@ class GraphRun:
         return end
 
     async def _restore_context(self, records: list[ContextRecord], *, has_ended: bool) -> None:
-        """Repeat the changes of the tasks that have finished. Those of a task include those of its subgraphs."""
-        last = {record.path: record for record in records}
+        """Repeat the changes of the tasks that have finished or been interrupted, including their subgraphs'."""
+        last = {record.unit: record for record in records}
         self._tasks.changed.update(last)
-        finished = [record for record in records if record is last[record.path]]
+        self._tasks.interruptions.update(record.path for record in records if record.is_interrupted)
+        finished = [record for record in records if record is last[record.unit]]
         if not has_ended:
             latest = {each: await self._read_latest(each) for each in {record.namespace for record in finished}}
-            finished = [each for each in finished if has_finished(each.path, each.step, latest[each.namespace])]
-        mark_skipped(record.path for record in finished)
+            finished = [
+                each
+                for each in finished
+                if each.is_interrupted or has_finished(each.path, each.step, latest[each.namespace])
+            ]
+        mark_skipped(record.unit for record in finished)
         tokens = {record.token for record in finished}
         for record in finished:
             if tokens.isdisjoint(record.ancestors):

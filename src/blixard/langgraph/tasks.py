@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import threading
 import time
+from collections import Counter
 from typing import Any, NamedTuple  # Callbacks get any input and output.
 from uuid import UUID
 
@@ -13,7 +14,7 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.outputs import LLMResult
 from langgraph.config import get_config
 from langgraph.constants import TAG_NOSTREAM
-from langgraph.errors import GraphBubbleUp, ParentCommand, is_invalid_resume
+from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand, is_invalid_resume
 
 from blixard.agents.attempt import POLL_SECONDS
 from blixard.agents.context_data import ContextWatch
@@ -29,16 +30,20 @@ MAX_PEER_WAIT_SECONDS = 120
 class Task:
     """One execution of a node that a later attempt skips once it has finished."""
 
-    def __init__(self, run_id: UUID, metadata: dict[str, Any], parent: Task | None, context: object) -> None:
+    def __init__(
+        self, run_id: UUID, metadata: dict[str, Any], parent: Task | None, context: object, interruptions: Counter[str]
+    ) -> None:
         self.run_id = run_id
         self.location: str = metadata["langgraph_checkpoint_ns"]
         self.namespace, self.path = _split_location(self.location)
         """The namespace of its graph's checkpoints, and LangGraph's id of the task, which every attempt shares."""
         self.node: str = metadata["langgraph_node"]
         self.step: int = metadata["langgraph_step"]
+        self.unit = f"{self.path}/{interruptions[self.path]}"
+        """Names its changes of the context. An execution after an interrupt adds to them, but a retry replaces them."""
         self.token = secrets.token_hex(8)
         self.ancestors: list[Task] = [] if parent is None else [*parent.ancestors, parent]
-        self.watch: ContextWatch = ContextWatch(context, None if parent is None else parent.watch, name=self.path)
+        self.watch: ContextWatch = ContextWatch(context, None if parent is None else parent.watch, name=self.unit)
         self._lock = threading.Lock()
         self._values: list[tuple[UUID | None, object]] = []
         self.owner = current_job().stream_owner(self.path)
@@ -65,6 +70,7 @@ class ContextRecord(NamedTuple):
     """What a task has changed in the run's context. It is stored before the task's writes, which may not follow."""
 
     path: str
+    unit: str
     namespace: str
     node: str
     step: int
@@ -72,6 +78,7 @@ class ContextRecord(NamedTuple):
     """Tells this execution of the task from earlier ones."""
     ancestors: list[str]
     changes: Any
+    is_interrupted: bool
 
 
 class _Scope(NamedTuple):
@@ -92,7 +99,9 @@ class TaskTracker(BaseCallbackHandler):
         self.nodes: dict[str, str] = {}
         """The node's name for each task's id."""
         self.changed: set[str] = set()
-        """The paths of the tasks for which the log has changes of the context."""
+        """The units that the log's changes of the context may name."""
+        self.interruptions: Counter[str] = Counter()
+        """For each task's path, the number of its records that end in an interrupt."""
         self._log = log
         self._thread = thread
         self._failures = failures
@@ -129,7 +138,7 @@ class TaskTracker(BaseCallbackHandler):
             return
         task = scope.task
         if scope.location == (task and task.location) and _split_location(location)[0] in self._thread.namespaces:
-            task = Task(run_id, metadata, task, self._context)
+            task = Task(run_id, metadata, task, self._context, self.interruptions)
             self.nodes[task.path] = task.node
             self._working.add(task)
         self._scopes[run_id] = scope._replace(task=task, location=location)
@@ -143,16 +152,36 @@ class TaskTracker(BaseCallbackHandler):
             return
         if isinstance(error, ParentCommand):  # This is how a node hands over to another graph.
             self._finish(task)
+            return
+        task.owner.abandon()
+        # A record stands for the task's descendants too, so it cannot be made while one of them is working.
+        if isinstance(error, GraphInterrupt) and not any(task in each.ancestors for each in list(self._working)):
+            self._record_context(task, is_interrupted=True)
         else:
-            task.owner.abandon()
             task.watch.close()
+            if task.watch.changes:
+                self.changed.add(task.unit)
 
     def _finish(self, task: Task) -> None:
         task.owner.finish()
-        if (changes := task.watch.finish()) or task.path in self.changed:
-            self.changed.update(each.path for each in (task, *task.ancestors))
+        self._record_context(task, is_interrupted=False)
+
+    def _record_context(self, task: Task, *, is_interrupted: bool) -> None:
+        if (changes := task.watch.finish()) or task.unit in self.changed:
+            self.changed.update(each.unit for each in (task, *task.ancestors))
+            self.interruptions[task.path] += is_interrupted
             ancestors = [each.token for each in task.ancestors]
-            record = ContextRecord(task.path, task.namespace, task.node, task.step, task.token, ancestors, changes)
+            record = ContextRecord(
+                task.path,
+                task.unit,
+                task.namespace,
+                task.node,
+                task.step,
+                task.token,
+                ancestors,
+                changes,
+                is_interrupted,
+            )
             self._log.append(f"context of node {task.node}", "context", list(record))
 
     def on_tool_start(self, *_: Any, run_id: UUID, **details: Any) -> None:

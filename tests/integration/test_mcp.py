@@ -155,7 +155,9 @@ def test_a_long_call_becomes_a_task_for_clients_that_know_tasks(agent: Agent) ->
     assert agent.ask("tasks/get", taskId=task)["error"]["code"] == -32021
 
 
-def test_wait_keeps_its_limit_as_a_task_and_can_be_stopped(agent: Agent) -> None:
+def test_wait_keeps_its_limit_as_a_task_and_can_be_stopped(tmp_path: Path) -> None:
+    agent = Agent(tmp_path)  # Its job would appear in the shared server's list.
+
     def begin_wait(name: str, seconds: float) -> int:
         arguments = {"id": name, "seconds": seconds}
         return agent.begin("tools/call", name="wait", arguments=arguments, _meta=KNOWS_TASKS)
@@ -176,6 +178,7 @@ def test_wait_keeps_its_limit_as_a_task_and_can_be_stopped(agent: Agent) -> None
     assert "still running" in finish(f"{programs[0]}@1")  # as a later server process would get it
     for name in (programs[0], job):
         agent.use("wait", id=name, stop=True)
+    agent.close()
 
 
 def test_a_task_outlives_the_server_that_began_it(tmp_path: Path) -> None:

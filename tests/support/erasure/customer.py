@@ -56,6 +56,8 @@ def export(text, *, fails=False):
     Path("out", mark("checkpoint_name")).write_text(mark("checkpoint"))
     job.checkpoint()
     job.step(mark("step_name"), lambda: mark("step"))
+    with job.stream_owner(mark("stream_owner")):
+        job.emit(mark("emitted"))
     Path("out", mark("artifact_name")).write_text(mark("artifact"))
     if fails:
         fail("error")
@@ -65,7 +67,6 @@ def export(text, *, fails=False):
 @app.job(tags=[TAG])
 def rows():
     yield mark("stream")
-    blixard.current_job().stream_owner(mark("stream_owner")).emit(mark("emitted"))
 
 
 @app.job

@@ -44,7 +44,7 @@ WITHOUT_MARKER = {
         dependencies.parent_state events.type job_histories.staged_spec job_histories.staged_unread jobs.arguments_blob
         jobs.result_blob jobs.scheduled_root jobs.unique_scope journal.key placement_classes.isolation
         placement_classes.submitter placement_classes.worker_type reservations.outlasting schedules.last_job steps.blob
-        webhook_deliveries worker_failures.key published_values.mark
+        webhook_deliveries worker_failures.key published_values.mark stream_owners.hidden_by
     """,
     "in rows that are deleted with their job or map": """
         batches.request_key blob_refs.owner job_histories.staged_arguments job_warnings jobs.results released_keys
@@ -55,7 +55,7 @@ WITHOUT_MARKER = {
     """,
     "digests, and ciphertext whose key only a browser has": "form_keys",
     "about deliveries that started no job": "trigger_deliveries.reason",
-    "always empty": "intake",
+    "always empty, or without a node of the previous release": "intake stream_values",
 }
 """The tables and columns that get no marker, by reason. Every other text column of the schema must get one."""
 

@@ -232,9 +232,15 @@ CREATE TRIGGER stream_closed INSTEAD OF INSERT ON close_stream BEGIN
     DELETE FROM stream_owners WHERE job = NEW.job;
 END;
 
-CREATE TRIGGER jobs_completed_with_stream AFTER UPDATE OF state ON jobs
-WHEN NEW.state = 'completed' AND EXISTS (SELECT 1 FROM job_streams WHERE job = NEW.seq) BEGIN
-    INSERT INTO close_stream VALUES (NEW.seq, NEW.attempt);
+-- One trigger costs a job that has neither a checkpoint nor a stream less than two would.
+DROP TRIGGER jobs_completed_with_checkpoint;
+
+CREATE TRIGGER jobs_completed_with_state AFTER UPDATE OF finished_at ON jobs
+WHEN NEW.state = 'completed'
+    AND (EXISTS (SELECT 1 FROM job_checkpoints WHERE job = NEW.seq) OR EXISTS (SELECT 1 FROM job_streams WHERE job = NEW.seq))
+BEGIN
+    DELETE FROM job_checkpoints WHERE job = NEW.seq;
+    INSERT INTO close_stream SELECT job, NEW.attempt FROM job_streams WHERE job = NEW.seq;
 END;
 
 -- The earlier histories keep as much as one may hold: MAX_STREAM_VALUES and MAX_STREAM_BYTES.

@@ -38,6 +38,8 @@ CANDIDATES_PER_JOB = 3
 MIN_CANDIDATES = 256
 SPARE_CANDIDATES = 16
 """Extra candidates per lane, which replace those that compete for the same limit key."""
+_earlier_decoder = msgspec.json.Decoder(tuple[str | None, str | None, int])
+"""What earlier attempts have left: a checkpoint's files and metadata, and whether they have emitted."""
 _checkpoint_decoder = msgspec.json.Decoder(tuple[Artifact, ...])
 _results_decoder = msgspec.json.Decoder(tuple[BoundResult, ...])
 _retry_decoder = msgspec.json.Decoder(RetryPolicy)
@@ -109,12 +111,13 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         lost,
         root,
         headers,
-        checkpoint,
-        checkpoint_metadata,
+        earlier,
         age,
         types,
-        has_emitted,
     ) = row
+    checkpoint, checkpoint_metadata, has_emitted = (
+        (None, None, 0) if earlier is None else _earlier_decoder.decode(earlier)
+    )
     return ClaimedJob(
         ref=AttemptRef(namespace, job_id, attempt),
         spec=spec,

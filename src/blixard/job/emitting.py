@@ -44,7 +44,7 @@ class OwnerRun(msgspec.Struct, eq=False):
     nested: list[str] = []
     is_step: bool = False
     is_retried: bool = False
-    """Whether values of its failed try may be left, which those of a step inside it would then follow."""
+    """Whether values of its failed try may be left."""
     has_values: bool = False
 
     def iter_path(self) -> Iterator[OwnerRun]:
@@ -94,12 +94,16 @@ class JobStream:
                 self._send(StreamChange(ChangeKind.VALUES, JOB_OWNER, self.take_position(), values))
                 return
             self._check_running(run)
-            for outer in () if run.parent is None else run.parent.iter_path():
-                if outer.is_retried:
-                    outer.is_retried = False
-                    self._mark(ChangeKind.END, outer)
+            self._end_failed_tries(run.parent)
             run.has_values = self.has_values = self._has_step_values = True
             self._send(StreamChange(ChangeKind.VALUES, run.key, None, values))
+
+    def _end_failed_tries(self, enclosing: OwnerRun | None) -> None:
+        """Before the values of a nested step, withdraw what is left of the failed tries of the steps around it."""
+        for outer in () if enclosing is None else enclosing.iter_path():
+            if outer.is_retried:
+                outer.is_retried = False
+                self._mark(ChangeKind.END, outer)
 
     def take_position(self) -> int:
         """Return the position of the job's next value."""
@@ -126,15 +130,16 @@ class JobStream:
     def own_step(self, position: int) -> Iterator[None]:
         """Give the block's values to a step. A step that is suspended or cancelled may have more in a replay."""
         run = OwnerRun(self, name_step_owner(position), self._find_current(), is_step=True)
+        around = self._list_around() if self.has_emitted else None
         self._running[run.key] = run
         self._record_nested([run.key])
         token = _CURRENT.set(run)
         try:
-            self._mark(ChangeKind.BEGIN, run)
+            self._mark(ChangeKind.BEGIN, run, around)
             yield
             with self._lock:
                 del self._running[run.key]
-                self._mark(ChangeKind.END, run)
+                self._mark(ChangeKind.END, run, around)
                 if self.has_emitted:
                     self._send_owners(ChangeKind.SHOW, run.nested, run.key)
         finally:
@@ -145,15 +150,15 @@ class JobStream:
         """Make the current step's values start again, because its function is retried."""
         if (run := self._find_current()) is None:
             return
-        self._mark(ChangeKind.BEGIN, run)
+        self._mark(ChangeKind.RESTART, run)
         if run.is_step:
             failed_try, run.nested, run.is_retried = run.nested, [], True
             if self.has_emitted or self._has_step_values:
                 self._send_owners(ChangeKind.HIDE, failed_try, run.key)
 
-    def _mark(self, kind: ChangeKind, run: OwnerRun) -> None:
+    def _mark(self, kind: ChangeKind, run: OwnerRun, around: list[str] | None = None) -> None:
         if self.has_emitted or run.has_values:
-            self._send(StreamChange(kind, run.key))
+            self._send(StreamChange(kind, run.key, around=around))
 
     def keep_steps(self, positions: Iterable[int]) -> None:
         """Keep the values of steps that a replay skips."""
@@ -161,10 +166,14 @@ class JobStream:
             return
         keys = list(map(name_step_owner, positions))
         self._record_nested(keys)
+        self._end_failed_tries(self._find_current())
+        self._send_owners(ChangeKind.KEEP, keys, around=self._list_around())
+
+    def _list_around(self) -> list[str] | None:
+        """Return the owners around the current call, if every attempt makes it at the same place among the steps."""
         current = self._find_current()
-        depth = 0 if current is None else len(list(current.iter_path()))
-        is_ordered = is_own_caller() and len(self._running) == depth
-        self._send_owners(ChangeKind.KEEP_IN_ORDER if is_ordered else ChangeKind.KEEP, keys)
+        enclosing = [] if current is None else [run.key for run in current.iter_path()]
+        return [JOB_OWNER, *enclosing] if is_own_caller() and len(self._running) == len(enclosing) else None
 
     def _record_nested(self, keys: list[str]) -> None:
         current = self._find_current()
@@ -189,7 +198,7 @@ class JobStream:
             self._send_owners(ChangeKind.FINISH, [run.key, *run.nested])
 
     def restart_owner(self, run: OwnerRun) -> None:
-        self._mark(ChangeKind.BEGIN, run)
+        self._mark(ChangeKind.RESTART, run)
 
     def abandon_owner(self, run: OwnerRun) -> None:
         with self._lock:
@@ -200,9 +209,11 @@ class JobStream:
         if self.has_values or self.has_emitted:
             self._send(StreamChange(ChangeKind.CONTINUE))
 
-    def _send_owners(self, kind: ChangeKind, keys: list[str], owner: str = JOB_OWNER) -> None:
+    def _send_owners(
+        self, kind: ChangeKind, keys: list[str], owner: str = JOB_OWNER, around: list[str] | None = None
+    ) -> None:
         for first in range(0, len(keys), OWNERS_PER_CHANGE):
-            self._send(StreamChange(kind, owner, owners=keys[first : first + OWNERS_PER_CHANGE]))
+            self._send(StreamChange(kind, owner, owners=keys[first : first + OWNERS_PER_CHANGE], around=around))
 
     def _send(self, change: StreamChange) -> None:
         payload = msgspec.json.encode(change)

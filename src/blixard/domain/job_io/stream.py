@@ -30,14 +30,14 @@ class ChangeKind(enum.StrEnum):
     """The owner has produced its next values."""
     BEGIN = "begin"
     """The owner runs again, from its first value."""
+    RESTART = "restart"
+    """The same within one attempt, because its function is retried."""
     END = "end"
     """The owner has no further values to repeat."""
     FINISH = "finish"
     """The values of the owners hold until they run again."""
     KEEP = "keep"
     """A replay has skipped the owners, so their values hold."""
-    KEEP_IN_ORDER = "keep_in_order"
-    """The same, and their values must follow those that the attempt has added."""
     HIDE = "hide"
     """The owners are the steps inside a failed try of ``owner``."""
     SHOW = "show"
@@ -70,9 +70,11 @@ class StreamChange(msgspec.Struct, frozen=True, array_like=True):
     position: Annotated[int, msgspec.Meta(ge=0, le=2 * MAX_STREAM_VALUES)] | None = None
     values: list[StreamValue] = []
     owners: list[OwnerKey] = []
+    around: list[OwnerKey] | None = None
+    """The job and the enclosing owners, if a step is called in order: by the job's own task, beside no other step."""
 
     def count_items(self) -> int:
-        return max(len(self.values) + len(self.owners), 1)
+        return max(len(self.values) + len(self.owners) + len(self.around or ()), 1)
 
 
 class StreamEntry(NamedTuple):

@@ -71,7 +71,7 @@ class StreamBuffer:
             raise InvalidRequest(f"invalid change of the stream: {error}", field="payload") from None
         if change.count_items() > WINDOW_ITEMS:
             raise LimitExceeded(f"a change of the stream can have at most {WINDOW_ITEMS} items", field="payload")
-        if change.kind in {ChangeKind.BEGIN, ChangeKind.END}:
+        if change.kind in {ChangeKind.BEGIN, ChangeKind.RESTART, ChangeKind.END}:
             self._tails.pop(change.owner, None)
             self._suspects.discard(change.owner)
         if self._masker is not None and self._masker.contains_secret(change.owner.removeprefix("step ").encode()):

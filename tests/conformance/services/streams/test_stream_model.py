@@ -34,7 +34,9 @@ from tests.conformance.services.streams.programs import Run, World, draw_program
 from tests.conformance.services.worker import NAMESPACE, completed, failed, make_spec, submit
 
 SEEDS = int(os.environ.get("STREAM_SEEDS", "20"))
-SEEDS_PER_TEST = 10
+RARE_SEEDS = (73, 126, 172, 901, 965)
+"""Their programs retry a step in a replay, or crash before a skipped step's values have moved."""
+GROUPS = [RARE_SEEDS, *itertools.batched(range(SEEDS), 10, strict=False)]
 RETRIES = RetryPolicy(retries=100, delay=0, max_delay=0, max_lost=100)
 
 
@@ -230,11 +232,11 @@ def group_by_owner(values):
     return owners
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
-async def test_readers_end_with_the_output_of_the_calls_that_counted(plane, worker, clock, first, monkeypatch):
+@pytest.mark.parametrize("seeds", GROUPS, ids=lambda seeds: str(seeds[0]))
+async def test_readers_end_with_the_output_of_the_calls_that_counted(plane, worker, clock, seeds, monkeypatch):
     monkeypatch.setattr(streams, "PAGE_VALUES", 3)
     monkeypatch.setattr(Backoff, "pause", lambda _: asyncio.sleep(0))
-    for seed in range(first, first + SEEDS_PER_TEST):
+    for seed in seeds:
         model = Model(plane, worker, clock, seed)
         job_id = await model.run()
         assert not model.problems, seed

@@ -1,13 +1,15 @@
 -- phase: before
 -- A job's stream is a log of values that name their owners. core/services/DESIGN.md has the rules.
 -- Values and withdrawals are numbered together. last: the latest number. total: the bytes of all values ever added.
--- applied, added_from and is_full describe `attempt`: its last change, its first new value, and whether it met a limit.
+-- applied, added_from, passed_to and is_full describe `attempt`: its last change, its first new value, the last value of
+-- the steps that it has passed in order, and whether it met a limit.
 -- held_values and held_bytes count towards the limits of the current history. trimmed_to: the last value that expired.
 CREATE TABLE job_streams (
     job         INTEGER PRIMARY KEY,
     attempt     INTEGER NOT NULL,
     applied     INTEGER NOT NULL DEFAULT 0,
     added_from  INTEGER,
+    passed_to   INTEGER NOT NULL DEFAULT 0,
     is_full     INTEGER NOT NULL DEFAULT 0,
     has_emitted INTEGER NOT NULL DEFAULT 0,
     last        INTEGER NOT NULL DEFAULT 0,
@@ -72,13 +74,19 @@ SELECT o.job, o.owner, o.has_outcome, e.seq
 FROM stream_steps AS o CROSS JOIN stream_entries AS e INDEXED BY stream_entries_by_owner
     ON e.job = o.job AND e.owner = o.owner AND e.position >= o.reached;
 
+-- The number of the last value that each owner has reached.
+CREATE VIEW reached_values AS
+SELECT o.job, o.owner, e.seq
+FROM stream_owners AS o CROSS JOIN stream_entries AS e INDEXED BY stream_entries_by_owner
+    ON e.job = o.job AND e.owner = o.owner AND e.position = o.reached - 1;
+
 -- The remaining views are procedures: inserting a row runs their triggers.
 CREATE VIEW enter_stream (job, attempt) AS SELECT 0, 0;
 
 CREATE TRIGGER stream_entered INSTEAD OF INSERT ON enter_stream
 WHEN NOT EXISTS (SELECT 1 FROM job_streams WHERE job = NEW.job AND attempt >= NEW.attempt) BEGIN
     INSERT INTO job_streams (job, attempt) VALUES (NEW.job, NEW.attempt)
-    ON CONFLICT (job) DO UPDATE SET attempt = NEW.attempt, applied = 0, added_from = NULL, is_full = 0;
+    ON CONFLICT (job) DO UPDATE SET attempt = NEW.attempt, applied = 0, added_from = NULL, passed_to = 0, is_full = 0;
     UPDATE stream_owners SET reached = final WHERE job = NEW.job AND NOT is_finished AND reached <> final;
 END;
 
@@ -142,8 +150,8 @@ CREATE TRIGGER values_appended INSTEAD OF INSERT ON append_values BEGIN
 END;
 
 -- Applies a StreamChange. Its items are values, or else owners. A yielded value has no number, since its position is enough.
-CREATE VIEW change_stream (job, attempt, number, kind, owner, position, items, most_values, most_bytes) AS
-SELECT 0, 0, 0, '', '', 0, '', 0, 0;
+CREATE VIEW change_stream (job, attempt, number, kind, owner, position, items, around, most_values, most_bytes) AS
+SELECT 0, 0, 0, '', '', 0, '', '', 0, 0;
 
 CREATE TRIGGER stream_changed INSTEAD OF INSERT ON change_stream
 WHEN NOT EXISTS (
@@ -152,16 +160,15 @@ WHEN NOT EXISTS (
     UPDATE job_streams SET attempt = NEW.attempt WHERE NEW.kind = 'continue' AND job = NEW.job;
     INSERT INTO enter_stream VALUES (NEW.job, NEW.attempt);
     UPDATE job_streams SET applied = NEW.number, has_emitted = 1 WHERE job = NEW.job AND NEW.number IS NOT NULL;
-    INSERT INTO apply_stream_change VALUES (NEW.job, NEW.kind, NEW.owner, NEW.position, NEW.items, NEW.most_values, NEW.most_bytes);
+    INSERT INTO apply_stream_change VALUES (NEW.job, NEW.kind, NEW.owner, NEW.position, NEW.items, NEW.around, NEW.most_values, NEW.most_bytes);
 END;
 
 CREATE TRIGGER job_streams_marked AFTER UPDATE OF has_emitted ON job_streams WHEN NOT OLD.has_emitted BEGIN
     INSERT INTO live_jobs (job) VALUES (NEW.job) ON CONFLICT DO NOTHING;
 END;
 
-CREATE VIEW apply_stream_change (job, kind, owner, position, items, most_values, most_bytes) AS SELECT 0, '', '', 0, '', 0, 0;
+CREATE VIEW apply_stream_change (job, kind, owner, position, items, around, most_values, most_bytes) AS SELECT 0, '', '', 0, '', '', 0, 0;
 
--- A stored value counts as repeated only if no new value follows it, since the order would otherwise change.
 CREATE TRIGGER stream_values_sent INSTEAD OF INSERT ON apply_stream_change WHEN NEW.kind = 'values' BEGIN
     INSERT INTO stream_owners (job, owner) VALUES (NEW.job, NEW.owner) ON CONFLICT DO NOTHING;
     INSERT INTO add_values
@@ -170,36 +177,59 @@ CREATE TRIGGER stream_values_sent INSTEAD OF INSERT ON apply_stream_change WHEN 
         WHERE coalesce(NEW.position, o.reached) + v.key >= o.reached AND NOT EXISTS (
             SELECT 1 FROM stream_entries AS e INDEXED BY stream_entries_by_owner
             WHERE e.job = o.job AND e.owner = o.owner AND e.position = coalesce(NEW.position, o.reached) + v.key
-                AND e.seq >= coalesce(s.added_from, 0) AND e.value = v.value ->> 0 AND e.types IS v.value ->> 1
+                AND e.seq > 0 AND e.value = v.value ->> 0 AND e.types IS v.value ->> 1
         )
         LIMIT 1
     ), json_array_length(NEW.items)), NEW.most_values, NEW.most_bytes
-    FROM stream_owners AS o CROSS JOIN job_streams AS s ON s.job = o.job WHERE o.job = NEW.job AND o.owner = NEW.owner;
+    FROM stream_owners AS o WHERE o.job = NEW.job AND o.owner = NEW.owner;
 END;
 
-CREATE TRIGGER stream_owner_begun INSTEAD OF INSERT ON apply_stream_change WHEN NEW.kind = 'begin' BEGIN
+-- Withdraws the owners' unreached values if they would precede a value that the attempt has added or, unless `around` is
+-- NULL, one that it has reached in order. An earlier attempt may have added that one and crashed.
+CREATE VIEW order_values (job, owners, around, action) AS SELECT 0, '', '', '';
+
+CREATE TRIGGER values_ordered INSTEAD OF INSERT ON order_values BEGIN
+    INSERT INTO withdraw_values
+    SELECT NEW.job, json_group_array(seq), NEW.action FROM unreached_values
+    WHERE job = NEW.job AND owner IN (SELECT value FROM json_each(NEW.owners)) AND seq > 0
+    HAVING min(seq) < (
+        SELECT max(coalesce(added_from, 0), iif(NEW.around IS NULL, 0, passed_to), coalesce((
+            SELECT max(r.seq) FROM reached_values AS r WHERE r.job = NEW.job AND r.owner IN (SELECT value FROM json_each(NEW.around))
+        ), 0))
+        FROM job_streams WHERE job = NEW.job
+    );
+END;
+
+CREATE VIEW pass_values (job, owners) AS SELECT 0, '';
+
+CREATE TRIGGER values_passed INSTEAD OF INSERT ON pass_values BEGIN
+    UPDATE job_streams SET passed_to = max(passed_to, coalesce((
+        SELECT max(r.seq) FROM reached_values AS r WHERE r.job = NEW.job AND r.owner IN (SELECT value FROM json_each(NEW.owners))
+    ), 0))
+    WHERE job = NEW.job;
+END;
+
+CREATE TRIGGER stream_owner_begun INSTEAD OF INSERT ON apply_stream_change WHEN NEW.kind IN ('begin', 'restart') BEGIN
     UPDATE stream_owners SET reached = final, is_finished = 0, hidden_by = NULL WHERE job = NEW.job AND owner = NEW.owner;
+    INSERT INTO order_values SELECT NEW.job, json_array(NEW.owner), NEW.around, 'delete' WHERE NEW.kind = 'begin';
 END;
 
 CREATE TRIGGER stream_owner_ended INSTEAD OF INSERT ON apply_stream_change WHEN NEW.kind = 'end' BEGIN
     INSERT INTO withdraw_values SELECT NEW.job, json_group_array(seq), 'delete' FROM unreached_values WHERE job = NEW.job AND owner = NEW.owner;
+    INSERT INTO pass_values SELECT NEW.job, json_array(NEW.owner) WHERE NEW.around IS NOT NULL;
 END;
 
 CREATE TRIGGER stream_owners_finished INSTEAD OF INSERT ON apply_stream_change WHEN NEW.kind = 'finish' BEGIN
     UPDATE stream_owners SET is_finished = 1 WHERE job = NEW.job AND owner IN (SELECT value FROM json_each(NEW.items));
 END;
 
-CREATE TRIGGER stream_owners_kept INSTEAD OF INSERT ON apply_stream_change WHEN NEW.kind IN ('keep', 'keep_in_order') BEGIN
-    INSERT INTO withdraw_values
-    SELECT job, (
-        SELECT json_group_array(seq) FROM unreached_values AS u
-        WHERE u.job = NEW.job AND u.owner IN (SELECT value FROM json_each(NEW.items)) AND u.seq > 0
-    ), 'move'
-    FROM job_streams WHERE NEW.kind = 'keep_in_order' AND job = NEW.job AND added_from IS NOT NULL;
+CREATE TRIGGER stream_owners_kept INSTEAD OF INSERT ON apply_stream_change WHEN NEW.kind = 'keep' BEGIN
+    INSERT INTO order_values SELECT NEW.job, NEW.items, NEW.around, 'move' WHERE NEW.around IS NOT NULL;
     UPDATE stream_owners SET reached = coalesce((
         SELECT max(e.position) + 1 FROM stream_entries AS e WHERE e.job = NEW.job AND e.owner = stream_owners.owner
     ), reached)
     WHERE job = NEW.job AND owner IN (SELECT value FROM json_each(NEW.items));
+    INSERT INTO pass_values SELECT NEW.job, NEW.items WHERE NEW.around IS NOT NULL;
 END;
 
 -- The steps inside a failed try keep their results. After a crash, that try may succeed with them and need their values.
@@ -295,7 +325,7 @@ END;
 -- Nodes of release 0.9 write and read stream_values, so a cluster uses that table until all its nodes are upgraded.
 CREATE TRIGGER stream_values_copied AFTER INSERT ON stream_values BEGIN
     INSERT INTO change_stream
-    SELECT NEW.job, NEW.attempt, NULL, 'values', '', NEW.position, json_array(json_array('' || NEW.value, '' || NEW.types, size, size)), 200000, 16777216
+    SELECT NEW.job, NEW.attempt, NULL, 'values', '', NEW.position, json_array(json_array('' || NEW.value, '' || NEW.types, size, size)), NULL, 200000, 16777216
     FROM (SELECT octet_length(NEW.value) + coalesce(octet_length(NEW.types), 0) AS size);
 END;
 

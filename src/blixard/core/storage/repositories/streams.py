@@ -29,7 +29,7 @@ class StreamRepository(Repository):
     async def change(self, session: str, changes: Iterable[NumberedChange]) -> None:
         """Apply the changes of the attempts that the session holds, up to the limits of their streams. Idempotent."""
         rows = [
-            (ref, number, change.kind, change.owner, change.position, _list_items(change))
+            (ref, number, change.kind, change.owner, change.position, _list_items(change), change.around)
             for ref, number, change in changes
         ]
         params: Params = {

@@ -5,9 +5,9 @@ jobs.namespace = ref ->> 0 AND jobs.id = ref ->> 1 AND jobs.attempt = ref ->> 2
     AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
 
 -- name: change_streams
--- Apply :changes, which is [[ref, number, kind, owner, position, items], …], in order, to the attempts that the session holds.
+-- Apply :changes, which is [[ref, number, kind, owner, position, items, around], …], in order, to the attempts that the session holds.
 INSERT INTO change_stream
-SELECT jobs.seq, jobs.attempt, change ->> 1, change ->> 2, change ->> 3, change ->> 4, change ->> 5, :most_values, :most_bytes
+SELECT jobs.seq, jobs.attempt, change ->> 1, change ->> 2, change ->> 3, change ->> 4, change ->> 5, change ->> 6, :most_values, :most_bytes
 FROM (SELECT key, value AS change, value ->> 0 AS ref FROM json_each(:changes)) CROSS JOIN jobs WHERE {is_held} ORDER BY key;
 
 -- name: check_streams

@@ -52,6 +52,27 @@ def draw_program(rng: random.Random) -> Program:
     return Program(form, parts, is_steady, is_sequential)
 
 
+def make_program(*nodes, is_steady=False):
+    return Program("plain", [list(nodes)], is_steady=is_steady, is_sequential=True)
+
+
+_STORED_THEN_FAILED = (Node("step", "/1", (Node("emit", "/1/2"),)), Node("fail", "/3"))
+NARROW_PROGRAMS = {
+    "a retried step before a stored one": make_program(
+        Node("caught", "/0", (Node("emit", "/0/4", varies=True),)), *_STORED_THEN_FAILED
+    ),
+    "a changed value before a stored step": make_program(Node("changed", "/0"), *_STORED_THEN_FAILED),
+    "a try that passes in a replay": make_program(
+        Node("flaky", "/0", (Node("step", "/0/1", (Node("emit", "/0/1/2", varies=True),)),))
+    ),
+    "a retry that repeats its values": make_program(
+        Node("retried", "/0", (Node("emit", "/0/1"), Node("sleep", "/0/2"), Node("emit", "/0/3"))), is_steady=True
+    ),
+    "checkpoints inside a step": make_program(Node("training", "/0")),
+}
+"""Only a crash at one particular message tests their rules, which random programs seldom meet."""
+
+
 class Failed(Exception):
     """Carries the output of the step that raises it."""
 
@@ -64,6 +85,7 @@ class World:
         self.runs = itertools.count()
         self.has_failed = set()
         self.finished_owners = {}
+        self.trained = []
 
 
 class Run:
@@ -119,6 +141,28 @@ class Run:
             return output
 
         return await self.job.step_options(retries=1).step_async(node.name, try_once)
+
+    async def run_flaky(self, node):
+        async def try_once():
+            output = await self.run_all(node.body)
+            return output + await self.run_fail(node)
+
+        return await self.job.step_options(retries=1).step_async(node.name, try_once)
+
+    async def run_changed(self, node):
+        self.job.emit(value := f"{node.name}:{len(self.world.has_failed)}")
+        return [value]
+
+    async def run_training(self, node):
+        async def train():
+            for epoch in range(len(self.world.trained), 3):
+                output = await self.run_emit(Node("emit", f"{node.name}/{epoch}", varies=True))
+                self.job.checkpoint()
+                self.world.trained += output
+            return self.world.trained
+
+        self.job.resume()
+        return await self.job.step_async(node.name, train)
 
     async def run_caught(self, node):
         async def fail():

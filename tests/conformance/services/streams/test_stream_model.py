@@ -30,13 +30,14 @@ from blixard.execution.worker.warning_log import WarningLog
 from blixard.job.callers import await_as_own
 from blixard.job.context import JobContext, JobInfo
 from blixard.job.steps import JobSuspended
-from tests.conformance.services.streams.programs import Run, World, draw_program
+from tests.conformance.services.streams.programs import NARROW_PROGRAMS, Run, World, draw_program
 from tests.conformance.services.worker import NAMESPACE, completed, failed, make_spec, submit
 
 SEEDS = int(os.environ.get("STREAM_SEEDS", "20"))
-RARE_SEEDS = (73, 126, 172, 901, 965)
-"""Their programs retry a step in a replay, or crash before a skipped step's values have moved."""
+RARE_SEEDS = (73, 172, 901, 965)
+"""Their programs retry a step in a replay."""
 GROUPS = [RARE_SEEDS, *itertools.batched(range(SEEDS), 10, strict=False)]
+NEVER = -1
 RETRIES = RetryPolicy(retries=100, delay=0, max_delay=0, max_lost=100)
 
 
@@ -80,10 +81,11 @@ class Reader:
 
 
 class Model:
-    def __init__(self, plane, worker, clock, seed):
+    def __init__(self, plane, worker, clock, seed, program=None, fuses=None):
         self.plane, self.worker, self.clock = plane, worker, clock
         self.rng = random.Random(seed)
-        self.program = draw_program(self.rng)
+        self.program = program or draw_program(self.rng)
+        self.fuses = fuses or [self.rng.randint(1, 25) for _ in range(self.rng.randint(0, 6))]
         self.world = World(self.rng)
         self.local = LocalGateway(plane, NAMESPACE)
         self.done = []
@@ -115,9 +117,9 @@ class Model:
         spec = make_spec(retry=RETRIES, workflow=self.program.form == "continues")
         (job_id,) = await submit(self.plane, spec=spec)
         self.readers = [Reader(self.plane, job_id, is_old=index == 0) for index in range(3)]
-        for crashes_left in itertools.count(self.rng.randint(0, 6), -1):
+        for fuse in itertools.chain(self.fuses, itertools.repeat(NEVER)):
             (claim,) = await self.worker.claim()
-            attempt = Attempt(self, claim, spec, self.rng.randint(1, 25) if crashes_left > 0 else -1)
+            attempt = Attempt(self, claim, spec, fuse)
             outcome = await attempt.run()
             await self.worker.finish(claim.ref, outcome)
             await self.read_sometimes()
@@ -232,21 +234,39 @@ def group_by_owner(values):
     return owners
 
 
-@pytest.mark.parametrize("seeds", GROUPS, ids=lambda seeds: str(seeds[0]))
-async def test_readers_end_with_the_output_of_the_calls_that_counted(plane, worker, clock, seeds, monkeypatch):
+async def check(model, label, *, splices_until_the_end=False):
+    job_id = await model.run()
+    assert splices_until_the_end or not model.problems, label
+    late = Reader(model.plane, job_id)
+    stored = await late.read_rest()
+    assert late.restarts == 0, label
+    assert group_by_owner(stored) == group_by_owner(model.output), label
+    for reader in model.readers:
+        assert await reader.read_rest() == stored, label
+    if model.program.is_sequential:
+        assert stored == model.output, label
+    if model.program.is_sequential and model.program.is_steady:
+        assert [reader.restarts for reader in model.readers] == [0, 0, 0], label
+
+
+@pytest.fixture(autouse=True)
+def _short_pages_and_pauses(monkeypatch):
     monkeypatch.setattr(streams, "PAGE_VALUES", 3)
     monkeypatch.setattr(Backoff, "pause", lambda _: asyncio.sleep(0))
+
+
+@pytest.mark.parametrize("name", NARROW_PROGRAMS)
+async def test_a_crash_at_every_message(plane, worker, clock, name):
+    # The steps of the later try, which the replay does not reach, lose their values only when the job completes.
+    splices = name == "a try that passes in a replay"
+    for fuse in range(1, 13):
+        for fuses in ([fuse], [NEVER, fuse]):
+            await check(
+                Model(plane, worker, clock, fuse, NARROW_PROGRAMS[name], fuses), fuses, splices_until_the_end=splices
+            )
+
+
+@pytest.mark.parametrize("seeds", GROUPS, ids=lambda seeds: str(seeds[0]))
+async def test_readers_end_with_the_output_of_the_calls_that_counted(plane, worker, clock, seeds):
     for seed in seeds:
-        model = Model(plane, worker, clock, seed)
-        job_id = await model.run()
-        assert not model.problems, seed
-        late = Reader(plane, job_id)
-        stored = await late.read_rest()
-        assert late.restarts == 0, seed
-        assert group_by_owner(stored) == group_by_owner(model.output), seed
-        for reader in model.readers:
-            assert await reader.read_rest() == stored, seed
-        if model.program.is_sequential:
-            assert stored == model.output, seed
-        if model.program.is_sequential and model.program.is_steady:
-            assert [reader.restarts for reader in model.readers] == [0, 0, 0], seed
+        await check(Model(plane, worker, clock, seed), seed)

@@ -34,8 +34,8 @@ from tests.conformance.services.streams.programs import NARROW_PROGRAMS, Run, Wo
 from tests.conformance.services.worker import NAMESPACE, completed, failed, make_spec, submit
 
 SEEDS = int(os.environ.get("STREAM_SEEDS", "20"))
-RARE_SEEDS = (73, 172, 901, 965)
-"""Their programs retry a step in a replay."""
+RARE_SEEDS = (73, 126, 172, 901, 965)
+"""Their programs retry a step in a replay, or crash before a skipped step's values have moved."""
 GROUPS = [RARE_SEEDS, *itertools.batched(range(SEEDS), 10, strict=False)]
 NEVER = -1
 RETRIES = RetryPolicy(retries=100, delay=0, max_delay=0, max_lost=100)
@@ -85,13 +85,19 @@ class Model:
         self.plane, self.worker, self.clock = plane, worker, clock
         self.rng = random.Random(seed)
         self.program = program or draw_program(self.rng)
-        self.fuses = fuses or [self.rng.randint(1, 25) for _ in range(self.rng.randint(0, 6))]
+        self.fuses = fuses or self.draw_fuses()
+        self.has_crashed = False
         self.world = World(self.rng)
         self.local = LocalGateway(plane, NAMESPACE)
         self.done = []
         """The output before the current history or the checkpoint."""
         self.part = 0
         self.problems = []
+
+    def draw_fuses(self):
+        """Draw each one as its attempt starts. Another order of draws would give ``RARE_SEEDS`` other crashes."""
+        for _ in range(self.rng.randint(0, 6)):
+            yield self.rng.randint(1, 25)
 
     async def read_sometimes(self):
         for reader in self.readers:
@@ -121,6 +127,7 @@ class Model:
             (claim,) = await self.worker.claim()
             attempt = Attempt(self, claim, spec, fuse)
             outcome = await attempt.run()
+            self.has_crashed |= outcome.kind is OutcomeKind.LOST
             await self.worker.finish(claim.ref, outcome)
             await self.read_sometimes()
             if outcome.kind is OutcomeKind.COMPLETED:
@@ -259,11 +266,12 @@ def _short_pages_and_pauses(monkeypatch):
 async def test_a_crash_at_every_message(plane, worker, clock, name):
     # The steps of the later try, which the replay does not reach, lose their values only when the job completes.
     splices = name == "a try that passes in a replay"
-    for fuse in range(1, 13):
-        for fuses in ([fuse], [NEVER, fuse]):
-            await check(
-                Model(plane, worker, clock, fuse, NARROW_PROGRAMS[name], fuses), fuses, splices_until_the_end=splices
-            )
+    for earlier in ([], [NEVER]):
+        for fuse in itertools.count(1):
+            model = Model(plane, worker, clock, fuse, NARROW_PROGRAMS[name], [*earlier, fuse])
+            await check(model, model.fuses, splices_until_the_end=splices)
+            if not model.has_crashed:  # The attempt has fewer messages.
+                break
 
 
 @pytest.mark.parametrize("seeds", GROUPS, ids=lambda seeds: str(seeds[0]))

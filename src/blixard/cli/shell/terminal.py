@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import sys
-from collections.abc import Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Protocol, TypeVar
 
 from blixard.cli.console import handle_signals, read_input, unbuffered_keys
@@ -77,14 +77,17 @@ def _forward_signals(program: RemoteProcess, terminal: bool) -> Iterator[None]:
         if signalled and watcher is not None:
             watcher.cancel()
         signalled = True
-        send(program.signal(number))
+        send(lambda: program.signal(number))
 
-    def send(call: Coroutine[Any, Any, None]) -> None:
+    def send(call: Callable[[], Awaitable[None]]) -> None:
         task = loop.create_task(_ignore_disconnect(call))
         tasks.add(task)
         task.add_done_callback(tasks.discard)
 
-    resizing = handle_signals(["SIGWINCH"] if terminal else [], lambda _: send(program.resize(*window_size())))
+    def resize(_: int) -> None:
+        send(lambda: program.resize(*window_size()))
+
+    resizing = handle_signals(["SIGWINCH"] if terminal else [], resize)
     try:
         with handle_signals(SIGNALS, forward), resizing:
             yield
@@ -93,9 +96,9 @@ def _forward_signals(program: RemoteProcess, terminal: bool) -> Iterator[None]:
             task.cancel()
 
 
-async def _ignore_disconnect(call: Coroutine[Any, Any, None]) -> None:
+async def _ignore_disconnect(call: Callable[[], Awaitable[None]]) -> None:
     with contextlib.suppress(ConnectionError):
-        await call
+        await call()
 
 
 def window_size() -> tuple[int, int]:

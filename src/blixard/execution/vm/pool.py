@@ -183,8 +183,10 @@ class VmPool:
                 self._spawn(self._ping(guest, message.timeout), f"ping {vm_id}")
             case MeasureMachine(vm_id=vm_id) if guest := self._guests.get(vm_id):
                 return self._measure(guest)
-            case VmAssigned() | ReachVm() | PauseVm() | ResumeVm() | CopyMachine() | SuspendVm() | PrepareShape():
-                return self._handle_command(message)
+            case VmAssigned() | ReachVm():
+                return [self._grant_lease(message)]
+            case PauseVm() | ResumeVm() | CopyMachine() | SuspendVm() | PrepareShape():
+                self._spawn(self._run_command(message), f"{type(message).__name__} {message.ticket}")
         return []
 
     @property
@@ -193,26 +195,18 @@ class VmPool:
 
     # Commands with a result
 
-    def _handle_command(
-        self, message: VmAssigned | ReachVm | PauseVm | ResumeVm | CopyMachine | SuspendVm | PrepareShape
-    ) -> list[Message]:
-        match message:
-            case VmAssigned() | ReachVm():
-                return [self._grant_lease(message)]
-            case PauseVm() | ResumeVm():
-                work: Coroutine[object, object, None] = self._pause_or_resume(message)
-            case CopyMachine():
-                work = self._snapshot(message)
-            case SuspendVm():
-                work = self._suspend(message)
-            case PrepareShape():
-                work = self._prepare(message)
-        self._spawn(self._report_errors(message.ticket, work), f"{type(message).__name__} {message.ticket}")
-        return []
-
-    async def _report_errors(self, ticket: str, work: Coroutine[object, object, None]) -> None:
+    async def _run_command(self, message: PauseVm | ResumeVm | CopyMachine | SuspendVm | PrepareShape) -> None:
+        ticket = message.ticket
         try:
-            await work
+            match message:
+                case PauseVm() | ResumeVm():
+                    await self._pause_or_resume(message)
+                case CopyMachine():
+                    await self._snapshot(message)
+                case SuspendVm():
+                    await self._suspend(message)
+                case PrepareShape():
+                    await self._prepare(message)
         except BlixardError as error:
             self._emit(Refused(ticket=ticket, error=error))
         except OSError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import inspect
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -65,6 +66,15 @@ async def test_a_blob_is_acknowledged_when_a_majority_has_it(nodes: list[Node]) 
     nodes[2].is_cut = False
     other = await nodes[0].blobs.put(b"other")
     await until_all_have(nodes, other)
+
+
+async def test_closing_ends_a_copy_that_has_not_begun(nodes: list[Node]) -> None:
+    # Otherwise Python warns that it was never awaited, whenever the garbage collector finds it.
+    copy = nodes[1].wire.delete_logs([KEY])
+    nodes[0].replicas.start(copy)
+    await nodes[0].replicas.close()
+    assert inspect.getcoroutinestate(copy) == inspect.CORO_CLOSED
+    assert nodes[1].wire.requests == 0
 
 
 async def test_copies_on_nodes_without_a_vote_are_made_and_do_not_count(nodes: list[Node]) -> None:

@@ -474,7 +474,8 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             kind="`str`",
             default="none",
             takes="1 to 255 printable characters",
-            means="deduplication key, held by at most one job per namespace ([unique jobs](../how-to/unique.md))",
+            means="deduplication key, held by at most one job per namespace "
+            "([unique jobs](../how-to/limits.md#deduplicate-jobs))",
         ),
         "unique_scope": Option(
             kind="`str`, seconds or `timedelta`",
@@ -493,7 +494,7 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             default="none",
             takes='a key of 1 to 255 printable characters, such as "account:7", or None',
             means="jobs with the same key run one at a time, in the order of submission "
-            "([sequences](../how-to/sequences.md))",
+            "([sequences](../how-to/limits.md#run-jobs-in-order))",
         ),
         "after": Option(
             kind="jobs, batches or ids",

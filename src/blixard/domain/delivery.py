@@ -24,6 +24,7 @@ MAX_SECRET_LENGTH = 1_000
 MAX_DELIVERY_ID_LENGTH = 100
 """Longer ids are replaced by their hash."""
 SIGNATURE = "webhook-signature"
+GITLAB_HEADER = "x-gitlab-token"
 PUBLIC_KEY_PREFIX = "whpk_"
 PUBLIC_KEY_BYTES = 32
 MAX_PUBLIC_SIGNATURES = 4
@@ -59,12 +60,23 @@ def find_verification_error(
 
     Header names must be lowercase. Every secret is always tried, so the response time does not reveal what was wrong.
     """
-    is_token = source is DeliverySource.GITLAB and SIGNATURE not in headers
-    parsed = (
-        _Signatures("x-gitlab-token", [headers.get("x-gitlab-token", "")])
-        if is_token
-        else _HEADER_PARSERS[source](headers)
-    )
+    error = _find_signature_error(source, secrets, headers, body, now)
+    if source is not DeliverySource.GITLAB:
+        return error
+    # A webhook of GitLab may have both a secret token and a signing token, and the trigger knows only one of them.
+    token = headers.get(GITLAB_HEADER, "")
+    matches = [hmac.compare_digest(secret.encode(), token.encode()) for secret in secrets]
+    if any(matches):
+        return ""
+    if SIGNATURE in headers:
+        return error
+    return f"the {GITLAB_HEADER} header {'does not match the secret' if token else 'is missing'}"
+
+
+def _find_signature_error(
+    source: DeliverySource, secrets: Sequence[str], headers: Mapping[str, str], body: bytes, now: float
+) -> str:
+    parsed = _HEADER_PARSERS[source](headers)
     is_valid = False
     for secret in secrets:
         if source is DeliverySource.STANDARD and secret.startswith(
@@ -72,8 +84,7 @@ def find_verification_error(
         ):  # A public key must never be used as an HMAC key.
             is_valid |= _verify_public(secret, parsed, body)
             continue
-        signature = _sign(source, secret, parsed.signed.encode(), body)
-        expected = (secret if is_token else signature).encode()
+        expected = _sign(source, secret, parsed.signed.encode(), body).encode()
         for candidate in parsed.symmetric:
             is_valid |= hmac.compare_digest(expected, candidate.encode())
     if not any((*parsed.symmetric, *parsed.public)):

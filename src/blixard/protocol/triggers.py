@@ -10,6 +10,7 @@ import msgspec
 from blixard.domain.delivery import DeliverySource
 from blixard.domain.job import NewJob
 from blixard.domain.spec import JobSpec
+from blixard.domain.state_machine import JobState
 from blixard.domain.trigger import DeliveryOutcome, Trigger
 from blixard.domain.values.json_view import JsonView
 from blixard.protocol.route import ADMIN_SCOPE, NOTHING, Route
@@ -38,8 +39,8 @@ class TriggerView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     became jobs. ``problem`` explains why the last job was rejected.
 
     ``refused`` counts consecutive deliveries that failed verification, most recently at ``refused_at`` because of
-    ``fault``. ``rejected`` counts all deliveries that were too large or not JSON, most recently at ``rejected_at``
-    because of ``rejected_reason``.
+    ``fault``. ``rejected`` counts all deliveries that were too large, not JSON or a possible replay, most recently at
+    ``rejected_at`` because of ``rejected_reason``.
     """
 
     name: str
@@ -91,10 +92,16 @@ class TriggerDelivery(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 
 
 class DeliveryReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
-    """The response to a delivery: the job that it started, or the reason why it started no new job."""
+    """The response to a delivery: the job that it started, or the reason why it started no new job.
+
+    A redelivery is a ``duplicate``. Its ``job`` is that of the first delivery, and has this ``state`` unless it has
+    been deleted.
+    """
 
     job: str | None = None
     reason: str | None = None
+    duplicate: bool = False
+    state: JobState | None = None
 
 
 PUT_TRIGGER = Route(

@@ -14,7 +14,7 @@ from blixard.domain.delivery import DeliverySource
 from blixard.domain.job_limits import Limit, LimitRule
 from blixard.domain.rules.limits import MAX_DELIVERIES
 from blixard.domain.trigger import Trigger
-from blixard.errors import Unauthenticated
+from blixard.errors import Conflict, Unauthenticated
 from blixard.protocol.jobs import JobFilter
 from blixard.protocol.system import RemoveJobsRequest
 from blixard.protocol.triggers import PutTriggerRequest, RotateTriggerRequest, TriggerView
@@ -38,6 +38,7 @@ async def test_a_message_that_comes_several_times_at_once_starts_one_job(plane: 
     trigger = await put(plane)
     replies = await asyncio.gather(*(deliver(plane, trigger.id, f"msg_{n % 3}") for n in range(12)))
     assert len({reply.job for reply in replies}) == await count_jobs(plane) == 3
+    assert sum(not reply.duplicate for reply in replies) == 3
     view = await plane.triggers.show(NAMESPACE, "paid")
     assert (view.received, view.started) == (3, 3)
 
@@ -63,7 +64,8 @@ async def test_a_message_is_remembered_for_90_days_also_after_its_job_is_gone(
     assert (await plane.removal.remove(NAMESPACE, RemoveJobsRequest(ids=[first.job]))).removed == [first.job]
     clock.advance(89 * DAY)
     await deliver(plane, trigger.id, "msg_2")
-    assert (await deliver(plane, trigger.id, "msg_1")).job == first.job
+    again = await deliver(plane, trigger.id, "msg_1")
+    assert (again.job, again.duplicate, again.state) == (first.job, True, None)
     assert [each.id for each in await plane.triggers.deliveries(NAMESPACE, "paid")] == ["msg_2", "msg_1"]
     clock.advance(2 * DAY)
     await deliver(plane, trigger.id, "msg_3")
@@ -111,7 +113,9 @@ async def test_a_body_from_github_starts_one_job_while_it_is_remembered(plane, c
         rows = await plane.database.read(Statement("list", "SELECT delivery FROM trigger_bodies ORDER BY number"))
         return [row[0] for row in rows]
 
-    assert len(set(await asyncio.gather(*(push(f"a{n}", b"1") for n in range(6))))) == await count_jobs(plane) == 1
+    outcomes = await asyncio.gather(*(push(f"a{n}", b"1") for n in range(6)), return_exceptions=True)
+    assert all(isinstance(outcome, str | Conflict) for outcome in outcomes)
+    assert len({outcome for outcome in outcomes if isinstance(outcome, str)}) == await count_jobs(plane) == 1
     clock.advance(89 * DAY)
     await push("b", b"2")
     assert len(await remembered()) == 2

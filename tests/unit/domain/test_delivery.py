@@ -110,11 +110,17 @@ def test_one_of_several_signatures_is_enough() -> None:
     assert find_verification_error(STRIPE, [KEY], {"stripe-signature": f"t={NOW},v0={macs[1][3:]}"}, b"{}", NOW)
 
 
-def test_gitlab_s_plain_token_counts_only_without_a_signature() -> None:
+def test_gitlab_s_token_and_signature_each_suffice() -> None:
     headers = {"x-gitlab-token": KEY}
     assert find_verification_error(GITLAB, [KEY], headers, b"{}", NOW) == ""
     assert find_verification_error(GITLAB, [KEY], {"x-gitlab-token": ""}, b"{}", NOW)
-    assert find_verification_error(GITLAB, [KEY], {**headers, "webhook-signature": "v1,x"}, b"{}", NOW)
+    other = encode_secret(b"o" * 32)
+    both = {**signed(GITLAB, b"{}", other), **headers}
+    assert find_verification_error(GITLAB, [KEY], both, b"{}", NOW) == ""
+    assert find_verification_error(GITLAB, [other], both, b"{}", NOW) == ""
+    assert find_verification_error(GITLAB, [encode_secret(b"n" * 32)], both, b"{}", NOW)
+    assert find_verification_error(GITLAB, [other], headers, b"{}", NOW)
+    assert find_verification_error(STANDARD, [KEY], both, b"{}", NOW)
 
 
 def test_each_sender_names_type_and_id_in_its_own_way() -> None:

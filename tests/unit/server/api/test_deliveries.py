@@ -75,12 +75,32 @@ async def test_a_message_starts_one_job_however_often_it_comes(api: Api) -> None
     assert other.json()["job"] != first.json()["job"]
 
 
+async def test_a_redelivery_is_a_duplicate_with_the_state_of_its_job(api):
+    path = await add(api)
+    first = (await send(api, path)).json()
+    assert (first["duplicate"], first["reason"]) == (False, None)
+    await api.trusted.post(f"/jobs/{first['job']}/cancel")
+    again = (await send(api, path)).json()
+    assert (again["job"], again["duplicate"], again["state"]) == (first["job"], True, "cancelled")
+    assert f"blixard retry {first['job']}" in again["reason"]
+    await api.trusted.post("/triggers/deploy/pause")
+    assert (await send(api, path)).json() == again
+
+
 async def test_a_captured_message_starts_nothing_under_another_id_or_type(api):
     path = await add(api, events=["push", "release"])
     first = (await send(api, path)).json()
     for event in ("push", "release"):
-        replay = (await send(api, path, delivery=f"replayed {event}", event=event)).json()
-        assert (replay["job"], "same body as message d1" in replay["reason"]) == (first["job"], True)
+        replay = await send(api, path, delivery=f"replayed {event}", event=event)
+        assert (replay.status_code, "same body as message d1" in replay.text) == (409, True)
+        assert first["job"] in replay.json()["detail"]
+    assert (await send(api, path, event="release")).json()["duplicate"]
+    await api.plane.triggers.flush_rejections()
+    alerts = (await api.trusted.get("/troubles")).text
+    assert "same body as message d1" in alerts
+    assert "client_payload" in alerts
+    # Replays are not numbered, so they cannot push the first message out of the trigger's memory.
+    assert (await api.trusted.get("/triggers/deploy")).json()["received"] == 1
     assert (await send(api, path, OTHER_PUSH, delivery="d2", event="delete")).status_code == 200
     assert (await send(api, path, OTHER_PUSH, delivery="d3", event="push")).status_code == 200
     assert len(await jobs(api)) == 1
@@ -258,7 +278,8 @@ async def test_a_quota_refuses_a_message_with_429(api: Api) -> None:
 async def test_a_paused_trigger_forgets_what_comes(api: Api) -> None:
     path = await add(api)
     assert (await api.trusted.post("/triggers/deploy/pause")).json()["state"] == "paused"
-    assert (await send(api, path)).json() == {"job": None, "reason": "the trigger is paused"}
+    ignored = {"job": None, "reason": "the trigger is paused", "duplicate": False, "state": None}
+    assert (await send(api, path)).json() == ignored
     await api.trusted.post("/triggers/deploy/resume")
     assert (await send(api, path)).status_code == 202
 

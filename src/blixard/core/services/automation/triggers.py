@@ -16,6 +16,7 @@ from blixard.core.services.jobs.blob_access import BlobAccess
 from blixard.core.services.jobs.job_input import JobInputService
 from blixard.core.services.jobs.submissions import SubmissionService
 from blixard.core.services.views import check_page_limit, mask_environment, to_datetime, to_optional_datetime
+from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.triggers import StoredTrigger, TriggerRepository
 from blixard.core.storage.sealing import KeySource
 from blixard.core.storage.slices import map_in_turns
@@ -26,6 +27,7 @@ from blixard.domain.job import NewJob
 from blixard.domain.network.webhook import SECRET_BYTES, encode_secret
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.limits import MAX_INLINE_ARGUMENTS_BYTES, MAX_TRIGGERS
+from blixard.domain.state_machine import JobState
 from blixard.domain.trigger import DeliveryOutcome, Trigger, check_trigger, prepend_event
 from blixard.domain.values.json_depth import check_depth
 from blixard.errors import (
@@ -56,6 +58,7 @@ OLD_SECRET_SECONDS = 24 * 3600
 DEFAULT_DELIVERY_LIMIT = 100
 MAX_STORED_LENGTH = 200
 """Maximum stored length of an event type or a reason."""
+_REPLAY_HINT = "give each event a distinct body, such as with a timestamp in client_payload"
 
 
 class IncomingEvent(msgspec.Struct, frozen=True):
@@ -84,6 +87,7 @@ class TriggerService:
     def __init__(
         self,
         triggers: TriggerRepository,
+        jobs: JobRepository,
         submissions: SubmissionService,
         inputs: JobInputService,
         blobs: BlobAccess,
@@ -92,6 +96,7 @@ class TriggerService:
         clock: Clock,
     ) -> None:
         self._triggers = triggers
+        self._jobs = jobs
         self._submissions = submissions
         self._inputs = inputs
         self._blobs = blobs
@@ -101,7 +106,7 @@ class TriggerService:
         self._auth_failures: dict[str, _RejectionCount] = {}
         """Messages with an invalid signature, by trigger id. Only existing triggers have entries."""
         self._rejections: dict[str, _RejectionCount] = {}
-        """Messages that were too large or not JSON, by trigger id."""
+        """Messages that were too large, not JSON or a possible replay, by trigger id."""
         self._dummy_trigger: StoredTrigger | None = None
 
     async def put(self, namespace: str, name: str, request: PutTriggerRequest) -> PutTriggerReply:
@@ -241,8 +246,8 @@ class TriggerService:
     async def deliver(self, trigger_id: str, headers: Mapping[str, str], body: bytes) -> DeliveryReply:
         """Start the job for a message, once, however often it is redelivered. Header names must be lowercase.
 
-        Raises the same ``Unauthenticated`` error for an invalid signature and for an unknown trigger. Otherwise raises
-        the same errors as ``submit``.
+        Raises the same ``Unauthenticated`` error for an invalid signature and for an unknown trigger, and ``Conflict``
+        if another message from GitHub has started a job with this body. Otherwise raises the same errors as ``submit``.
         """
         found = await self._triggers.find_by_id(trigger_id, self._clock.now())
         fault = await asyncio.to_thread(self._verify_signature, found, headers, body)
@@ -266,8 +271,14 @@ class TriggerService:
         reply = await self._handle(found, *first, body, payload)
         if first == claimed:
             return reply
-        repeated = f"treated as a redelivery: same body as message {first[1]}"
-        return DeliveryReply(job=reply.job, reason=f"{repeated}: {reply.reason}" if reply.reason else repeated)
+        repeated = f"same body as message {first[1]}"
+        if reply.duplicate and first[1] != delivery:
+            # This may also be a new event, so its loss is reported to both the sender and the trigger's owner.
+            reason = f"{repeated}, so it may be a replay and started no job"
+            await self.count_rejection(found.id, HTTPStatus.CONFLICT, f"{reason}; {_REPLAY_HINT}")
+            raise Conflict(f"{reason}; the first one started job {reply.job}", hint=_REPLAY_HINT)
+        reason = f"treated as a redelivery: {repeated}"
+        return msgspec.structs.replace(reply, reason=f"{reason}: {reply.reason}" if reply.reason else reason)
 
     async def _handle(
         self, found: StoredTrigger, kind: str, delivery: str, body: bytes, payload: object
@@ -275,15 +286,28 @@ class TriggerService:
         trigger = found.trigger
         ignore_reason = "the trigger is paused" if found.is_paused else trigger.say_unwanted(kind, payload)
         if ignore_reason:
+            if await self._triggers.has_started(found.id, delivery):  # before a pause, or a change of the filters
+                return await self._describe_duplicate(found, delivery)
             await self._record_delivery(found, delivery, kind, DeliveryOutcome.IGNORED, ignore_reason)
             return DeliveryReply(reason=ignore_reason)
         event = msgspec.json.encode(IncomingEvent(kind, delivery, msgspec.Raw(msgspec.json.format(body, indent=-1))))
         try:
-            await self._start(found, trigger, kind, delivery, event)
+            is_new = await self._start(found, trigger, kind, delivery, event)
         except (CallerError, StoreFull) as error:
             await self._record_delivery(found, delivery, kind, DeliveryOutcome.FAILED, error.message)
             raise
+        if not is_new:
+            return await self._describe_duplicate(found, delivery)
         return DeliveryReply(job=delivery_job_id(found.id, delivery))
+
+    async def _describe_duplicate(self, found: StoredTrigger, delivery: str) -> DeliveryReply:
+        job_id = delivery_job_id(found.id, delivery)
+        job = await self._jobs.find_by_id(found.namespace, job_id)
+        state = None if job is None else job.state
+        reason = f"duplicate: this message has already started its job, which is {state or 'deleted'}"
+        if state in {JobState.FAILED, JobState.CANCELLED}:
+            reason += f"; to run it again, use `blixard retry {job_id}`"
+        return DeliveryReply(job=job_id, reason=reason, duplicate=True, state=state)
 
     def _verify_signature(self, found: StoredTrigger | None, headers: Mapping[str, str], body: bytes) -> str:
         """Return why a message fails authentication, or an empty string if it passes.
@@ -317,8 +341,11 @@ class TriggerService:
                 candidates[1] = ring.open(stored.old_secret, _encryption_context(stored.id)).decode()
         return find_verification_error(stored.source, candidates, headers, body, self._clock.now() / 1e6)
 
-    async def _start(self, found: StoredTrigger, trigger: Trigger, kind: str, delivery: str, event: bytes) -> None:
-        """Atomically store a message and its job. The job's input is stored first, so the job never waits for it."""
+    async def _start(self, found: StoredTrigger, trigger: Trigger, kind: str, delivery: str, event: bytes) -> bool:
+        """Atomically store a message and its job, or return False if the message has already started one.
+
+        The job's input is stored first, so the job never waits for it.
+        """
         await self._disk.check()
         job = msgspec.structs.replace(trigger.job, id=delivery_job_id(found.id, delivery))
         if isinstance(trigger.spec.payload, FunctionPayload):
@@ -335,10 +362,11 @@ class TriggerService:
             )
         except ConstraintFailed:
             if await self._triggers.has_started(found.id, delivery):
-                return
+                return False
             if await self._triggers.find_by_id(found.id, self._clock.now()) is None:  # deleted concurrently
                 raise _unauthenticated_error() from None
             raise
+        return True
 
     async def _attach_arguments(self, namespace: str, job: NewJob, arguments: bytes) -> NewJob:
         check_depth("the message", arguments, "body")
@@ -365,7 +393,7 @@ class TriggerService:
         counter.count, counter.at, counter.fault = counter.count + 1, self._clock.now(), fault
 
     async def count_rejection(self, trigger_id: str, status: int, reason: str) -> None:
-        """Count, in memory, a message that was too large or not JSON."""
+        """Count, in memory, a message that was too large, not JSON or a possible replay."""
         if await self._triggers.find_by_id(trigger_id, self._clock.now()) is not None:
             count = self._rejections.get(trigger_id, _RejectionCount()).count + 1
             self._rejections[trigger_id] = _RejectionCount(

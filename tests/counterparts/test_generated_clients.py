@@ -17,7 +17,7 @@ from tests.support.manual import GUIDES, Example, Section, blocks
 from tests.support.manual_runner import Shell
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
-GUIDE = "named-jobs.md"
+GUIDE = "other-services.md"
 
 
 @pytest.fixture

@@ -202,7 +202,7 @@ async def test_recover_from_lost_majority(site, nodes, source):
     three.unit.update([three.locate(recovery.inline(DATA_DIR)).split("=")])
     three.node_id = 1
     await site.complete_cluster([three, await site.add(instead_of=one), await site.add(instead_of=two)], printed)
-    ((take_over,),) = Section("copy-or-move.md", "Take over the blobs").blocks
+    ((take_over,),) = Section("backup.md", "Take over the blobs").blocks
     await three.run(take_over)
     await site.restart_and_check()
     await check_client(site)

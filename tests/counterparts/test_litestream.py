@@ -1,4 +1,4 @@
-"""A server loses its disk under load, and is recovered by ``docs/how-to/litestream.md``."""
+"""A server loses its disk under load, and is recovered by ``docs/how-to/backup.md``."""
 
 import asyncio
 import contextlib
@@ -23,8 +23,8 @@ from tests.waiting import until, until_async
 __all__ = ["own_network"]
 pytestmark = pytest.mark.timeout(300)
 
-VARIABLES, CONFIG, SERVICE, _ = Section("litestream.md", "Set it up").blocks
-START, FINISH = Section("litestream.md", "Recover from a lost disk").blocks
+VARIABLES, CONFIG, SERVICE, _ = Section("backup.md", "Replicate with Litestream").blocks
+START, FINISH = Section("backup.md", "Recover from a lost disk").blocks
 UNIT = (ROOT / "deploy/systemd/blixard-litestream.service").read_text()
 JOB_ID = re.compile(r"job_\w{26}")
 LOAD = """

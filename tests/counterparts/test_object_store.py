@@ -88,7 +88,7 @@ async def test_a_bucket_that_cannot_be_used_is_refused_at_the_start(
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("count", [1, 3])
 async def test_migrate_blobs_and_back(tmp_path_factory, objects, monkeypatch, count):
-    ((setting, *_),) = Section("object-store.md", "Store blobs in S3").blocks
+    ((setting, *_),) = Section("production.md", "Store blobs in S3").blocks
     name, url = setting.replace("my-bucket", f"blobs/{count}").split("=")
     for variable in objects.environment.items():
         monkeypatch.setenv(*variable)

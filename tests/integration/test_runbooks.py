@@ -104,8 +104,8 @@ async def test_upgrade_and_roll_back(site, host):
 
 @pytest.mark.release
 async def test_renew_certificate_and_revoke_token(site, server, port):
-    tokens = Section("tokens-and-tls.md", "Authenticate with tokens and TLS")
-    ((create_certificate, *_),) = Section("tokens-and-tls.md", "Enable TLS").blocks
+    tokens = Section("access.md", "Create a token")
+    ((create_certificate, *_),) = Section("access.md", "Enable TLS").blocks
     await server.follow([*tokens.blocks[0], create_certificate])
     server.unit["BLIXARD_SERVER__TLS_CERTIFICATE"] = str(server.home / "certificate.pem")
     server.unit["BLIXARD_SERVER__TLS_KEY"] = str(server.home / "key.pem")
@@ -127,7 +127,7 @@ async def test_renew_certificate_and_revoke_token(site, server, port):
 
 async def test_replace_worker_token(site, host, port):
     await host.start(options="--no-worker")
-    (create,), (start,), (drain, wait, revoke) = Section("tokens-and-tls.md", "Replace a worker's token").blocks
+    (create,), (start,), (drain, wait, revoke) = Section("access.md", "Replace a worker's token").blocks
     first, second = await site.add(), await site.add()
     old_token = (await host.run("blixard token create farm --role worker")).strip()
     for worker in (first, second):
@@ -162,8 +162,8 @@ async def test_free_disk_space(site, server):
 
 @pytest.mark.release
 async def test_remove_team(site, server):
-    team = Section("teams.md", "Add a team")
-    await server.follow([command for command in team.blocks[0] if command != "blixard serve &"])
+    team = Section("access.md", "Add a team")
+    await server.follow(*team.blocks)
     await server.run("blixard --namespace data secret set API_KEY <<< another")
     await server.run("blixard --namespace data run --id old --secret API_KEY job.py")  # the same id and blobs
     await server.run(team.inline("blixard namespace remove"))
@@ -173,12 +173,12 @@ async def test_remove_team(site, server):
 
 @pytest.mark.release
 async def test_retire_worker(site, server, port):
-    ((_, export, start, job),) = Section("workers.md", "Add workers").blocks
+    ((_, export, start, job),) = Section("production.md", "Add workers").blocks
     worker = await site.add()
     await worker.follow([export], {"3020": port})
     await worker.start(start.removesuffix(" &"))
     await server.run(job)
-    drain = Section("workers.md", "Cordon and drain a worker")
+    drain = Section("production.md", "Cordon and drain a worker")
     await server.follow([*drain.blocks[0], drain.inline("blixard workers drain")])
     await until_async(lambda: not worker.is_running, "the worker exits")
     assert worker.process.returncode == 0

@@ -25,7 +25,7 @@ async def test_staging_in_a_shell_that_is_set_up_for_production(host, port):
     store_id = json.loads(await host.run("blixard status --json"))["cluster"]["store_id"]
     production = {"BLIXARD_SERVER": f"http://127.0.0.1:{port}", "BLIXARD_STORAGE__ID": store_id}
     host.variables |= production
-    await host.follow([*Section("copy-or-move.md", "Make a staging copy").blocks[0], "blixard cancel --all --yes"])
+    await host.follow([*Section("backup.md", "Make a staging copy").blocks[0], "blixard cancel --all --yes"])
     host.variables |= production
     assert "later" in await host.run("blixard jobs --state waiting")
     await host.run("blixard --data-dir drill restore --paused monday")

@@ -136,7 +136,7 @@ async def test_review_before_resuming(host, url):
 @pytest.mark.parametrize("source", ["directory", pytest.param("backup", marks=pytest.mark.release)])
 async def test_staging_copy(host, url, source):
     host.unit["BLIXARD_WEBHOOKS__ALLOW_PRIVATE"] = host.variables["BLIXARD_WEBHOOKS__ALLOW_PRIVATE"] = "true"
-    (*exports, from_backup), (in_place,), defuse = Section("copy-or-move.md", "Make a staging copy").blocks
+    (*exports, from_backup), (in_place,), defuse = Section("backup.md", "Make a staging copy").blocks
     staging = host.locate("/srv/staging")
     async with Receiver() as receiver:
         await host.run(

@@ -520,7 +520,7 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             default="`False`",
             takes="True or False",
             means="suspend this workflow, instead of raising `QuotaExceeded`, while the "
-            "[quota](../how-to/teams.md#set-quotas) `waiting` or `submissions` rejects its next child",
+            "[quota](access.md#quotas) `waiting` or `submissions` rejects its next child",
             flag=OptionFlag(Form.BOOLEAN, "", "Suspend the workflow while a quota rejects its next child."),
         ),
         "cleanup": Option(

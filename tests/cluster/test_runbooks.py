@@ -231,7 +231,7 @@ async def test_change_all_addresses(site, nodes):
 
 @pytest.mark.release
 async def test_rotate_key(site, nodes):
-    ((add, restart, rekey, drop),) = Section("secrets.md", "Rotate the key").blocks
+    ((add, restart, rekey, drop),) = Section("grants.md", "Rotate the key").blocks
     first, *others = nodes
     old = (first.data_dir / "secret.key").read_text()
     await first.run(add)

@@ -44,7 +44,7 @@ async def move_service(host, name):
 async def test_rotate_key(site, server):
     old = (server.data_dir / "secret.key").read_text()
     server.variables.clear()
-    await server.follow(*Section("secrets.md", "Rotate the key").blocks)
+    await server.follow(*Section("grants.md", "Rotate the key").blocks)
     assert old not in (server.data_dir / "secret.key").read_text()
     await site.restart_and_check()
 

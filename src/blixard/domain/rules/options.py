@@ -386,7 +386,7 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             kind="names",
             default="none",
             takes='a list of names, such as ["API_KEY"]; `blixard secret list` shows them',
-            means="[secrets](../how-to/secrets.md) to expose as environment variables",
+            means="[secrets](../how-to/grants.md#secrets) to expose as environment variables",
             flag=OptionFlag(
                 Form.WORDS,
                 "NAME",

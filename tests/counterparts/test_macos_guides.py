@@ -13,6 +13,9 @@ from tests.support.manual_runner import Shell, run_examples
 
 pytestmark = pytest.mark.release
 
+BROKER = "broker"
+"""The first part of from-celery.md, whose commands need an application of the reader's."""
+
 SHOP = """
 from celery import Celery
 
@@ -44,14 +47,14 @@ def follow_celery_guide(directory, port, packages):
         shell.run(Example('blixard wait "$TASK"', 0, "... completed"))
 
 
-@pytest.mark.parametrize("guide", ["django.md", "from-celery.md", "convert-celery.md"])
+@pytest.mark.parametrize("guide", ["django.md", "from-celery.md", BROKER])
 def test_guide(guide, request, tmp_path):
     packages = next(install("celery_stack").glob("lib/*/site-packages"))
     if sys.platform != "darwin":
         run_tests(request.node.nodeid)
         return
     with hold_ports() as port:
-        if guide == "from-celery.md":
+        if guide == BROKER:
             follow_celery_guide(tmp_path, port, packages)
         else:
             run_examples(GUIDES / guide, tmp_path, port)

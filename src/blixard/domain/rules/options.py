@@ -501,7 +501,7 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             default="none",
             takes='a list of handles or ids of jobs or batches, such as [first, second.when("failed")]',
             means='jobs that must complete first; use `handle.when("failed")` or `when("ended")` for other outcomes '
-            "([dependencies](../concepts/dependencies.md))",
+            "([dependencies](../how-to/workflows.md#dependencies))",
         ),
         "workflow": Option(
             kind="`bool`",

@@ -24,8 +24,8 @@ from tests.year.rules import REST_DAYS, RULES
 from tests.year.simulation import DAYS, Year
 from tests.year.traffic import DAILY
 
-ALWAYS_EMPTY = {"intake", "old_runs", "stream_values", "store_facts", "deferred_retries"}
-"""Only earlier releases fill the first three. The next has a few fixed names; the last empties when its jobs run."""
+ALWAYS_EMPTY = {"intake", "old_runs", "stream_values", "store_facts", "deferred_retries", "place_borrowers"}
+"""Only earlier releases fill the first three. The next has a few fixed names; the others empty when their jobs run."""
 CONNECTIONS = 2
 """Only the inline reader and the writer keep their statements compiled."""
 MAY_GROW = {

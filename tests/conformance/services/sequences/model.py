@@ -10,6 +10,8 @@ from tests.conformance.services.life_cycle.rules import require
 IN_TURN = "A job starts only when the earlier ones of its key have finished"
 RELEASED = "The next job starts, however the previous one has ended"
 REFUSED = "Exactly the requests that could never run are refused"
+NO_CYCLE = "No retry makes a job wait for itself"
+MOVING = "Jobs stop for good only if they were submitted to wait for each other"
 VISIBLE = "Listings and explanations show the sequence"
 
 
@@ -20,7 +22,7 @@ class Job:
     key: str | None
     is_workflow: bool = False
     after: tuple = ()
-    """The ids of its dependencies."""
+    """The ids of the jobs and maps that it depends on."""
     parent: "Job | None" = None
     children: list = field(default_factory=list)
     state: str = "new"
@@ -71,6 +73,10 @@ class Model:
         """The stored jobs by namespace and id, oldest first."""
         self.lines = defaultdict(list)
         """The places of each namespace and key, in order."""
+        self.maps = {}
+        """The ids of the jobs of each map, by namespace and id."""
+        self.incomplete = set()
+        """The maps of which a page may still be missing."""
         self.seen = Counter()
         """How often the situations occurred that a history is meant to reach."""
 
@@ -103,6 +109,7 @@ class Model:
         changed = [job for name, job in self.jobs.items() if rows[name][:2] != (job.state, job.finished_at)]
         opened = [job for job in changed if job.state == "new" or job.is_finished]
         revived = [job for job in opened if job.error == "ParentCancelled"]
+        reopened = [job for job in opened if job.is_finished]
         for job in opened:
             self._open(job)
         for job in changed:
@@ -113,6 +120,8 @@ class Model:
             self._check_descendant(job, opened)
         for job in self.list_unfinished():
             job.unmet = {other for other in job.unmet if not self._has_finished(job.namespace, other)}
+        for job in reopened:
+            require(not self.waits_for_itself(job, is_certain=True), NO_CYCLE, f"{job.id} was reopened in a cycle")
         return changed
 
     def _check_descendant(self, job, opened):
@@ -141,8 +150,40 @@ class Model:
             line[:] = [place for place in line if place.holders]
 
     def _has_finished(self, namespace, job_id):
-        job = self.jobs.get((namespace, job_id))
-        return job is None or job.is_finished
+        members = self._list_members(namespace, job_id)
+        return (namespace, job_id) not in self.incomplete and all(job.is_finished for job in members)
+
+    def _list_members(self, namespace, job_id):
+        """Return the stored jobs of a map, or a stored job itself."""
+        names = [(namespace, each) for each in self.maps.get((namespace, job_id), [job_id])]
+        return [self.jobs[name] for name in names if name in self.jobs]
+
+    def waits_for_itself(self, job, *, is_certain, is_retried=False):
+        """Return whether a job is in a cycle of sequences, dependencies and workflows, or would be if ``is_retried``.
+
+        After a crash, a dependency that has ended may still count, and wait for its retry. ``is_certain`` ignores that.
+        """
+        if job.is_finished and not is_retried:
+            return False
+        reached = set()
+        frontier = [job]
+        while frontier:
+            waiter = frontier.pop()
+            ahead = self.lines[job.namespace, job.key] if waiter.is_finished else self.list_ahead(waiter)
+            awaited = [holder for place in ahead for holder in place.holders]
+            awaited += waiter.children if waiter.is_workflow else []
+            for other in waiter.unmet if is_certain else waiter.after:
+                awaited += self._list_members(waiter.namespace, other)
+            new = {each for each in awaited if each is job or not each.is_finished} - reached
+            reached |= new
+            frontier += new
+        return job in reached
+
+    def list_deadlocked(self):
+        """Return the blocked jobs that wait for themselves, at a time when no job can run."""
+        jobs = [job for job in self.list_jobs("blocked") if self.waits_for_itself(job, is_certain=False)]
+        require(jobs, MOVING, f"{[job.id for job in self.list_unfinished()]} have stopped without a cycle")
+        return jobs
 
     def check_safety(self):
         """Check that only the first job of each key can be claimed, or is running."""

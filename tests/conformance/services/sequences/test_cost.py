@@ -9,13 +9,17 @@ from blixard.core.services.control_plane import ControlPlaneConfig, build_contro
 from blixard.core.services.maintenance.pruner import Pruner
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
+from blixard.core.storage.slices import split
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.workflow_call import ChildCalls, ChildSubmission, Suspension, WorkflowCall
+from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.protocol.jobs import SubmitRequest
 from blixard.testing.clock import FakeClock
+from tests.conformance.services.sequences.test_deadlocks import LIMITED, start_holder
 from tests.conformance.services.sequences.world import DAY, TABLES
-from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, call, make_spec, submit
 
 pytestmark = pytest.mark.integration
 ROUNDS = 9
@@ -103,3 +107,28 @@ async def test_job_without_a_key_needs_no_further_statement(tmp_path):
 
         assert await count_statements() == 0
         assert await count_statements(sequence="new") > 0
+
+
+async def measure_borrowing(directory, count, keys):
+    """Return the steps to claim a job, and to find none, while a workflow's children wait for ``count`` jobs."""
+    async with open_store(directory, FakeClock(), 0, 0) as (plane, worker, connection):
+        workflow = await start_holder(plane, worker)
+        jobs = [NewJob(sequence=f"key:{number % keys}") for number in range(count)]
+        for part in split(jobs, MAX_BATCH_JOBS):
+            await plane.submissions.submit(NAMESPACE, SubmitRequest(spec=LIMITED, jobs=part))
+        children = [NewJob(id=str(number), sequence=f"key:{number}") for number in range(keys)]
+        for part in split(children, MAX_BATCH_JOBS):
+            await call(plane, worker, workflow, WorkflowCall.SUBMIT, ChildSubmission([ChildCalls(LIMITED, part)]))
+        await call(plane, worker, workflow, WorkflowCall.SUSPEND, Suspension())
+        await worker.finish(workflow, Outcome(kind=OutcomeKind.SUSPENDED))
+        await plane.maintenance.run_once()
+        return await count_steps(connection, worker.claim_one()), await count_steps(connection, worker.claim(1))
+
+
+@pytest.mark.parametrize("has_one_key", [True, False])
+async def test_claim_does_not_grow_with_the_jobs_that_children_wait_for(tmp_path, has_one_key):
+    few = await measure_borrowing(tmp_path, 200, 1 if has_one_key else 200)
+    many = await measure_borrowing(tmp_path, 10_000, 1 if has_one_key else 10_000)
+    print(f"steps to claim and to find nothing: {few} among 200 jobs, {many} among 10,000")
+    for small, large in zip(few, many, strict=True):
+        assert 0 < large <= 1.2 * small

@@ -18,6 +18,8 @@ from tests.seeds import seeded
 STEPS = 150
 MAX_UNFINISHED = 15
 """With more jobs than this, a history submits none, so that its sequences keep moving."""
+CI_SEEDS = (0, 12)
+"""The first has a retry that would create a cycle. In the second, a job needs the place of a waiting workflow."""
 
 
 @pytest.fixture(params=STORES)
@@ -44,6 +46,7 @@ def limit_pages(plane, size):
 async def act(world, user, worker):
     """Perform one action. The numbers are the weights of the actions."""
     additions = Counter({user.submit: 12, user.resubmit: 1, user.map: 2, user.rerun: 1, worker.submit_children: 3})
+    additions.update({user.follow_map: 2})
     actions = Counter({worker.claim: 24, worker.finish: 28, worker.restart: 1})
     actions.update({user.cancel: 4, user.cancel_workflow: 4, user.retry: 4, user.retry_pipeline: 2, user.inspect: 5})
     actions.update({user.retry_matching: 2, user.cancel_matching: 1, user.move_matching: 1, user.delete_matching: 1})
@@ -63,21 +66,24 @@ async def drain(world, user, worker):
         await world.maintain(2 * DAY)
         await worker.work()
         if unfinished and before == [job.state for job in unfinished]:
-            # The model has a reason for each blocked job, so they wait for each other. Only a user can end that.
+            # Only a user can end a cycle.
             await user.inspect()
-            await user.cancel_job(world.chance.choice(world.model.list_jobs("blocked")))
+            await user.cancel_job(world.chance.choice(world.model.list_deadlocked()))
     await world.prune(100 * DAY)
     counts = {table: await world.plane.database.read(Statement("any", f"SELECT 1 FROM {table}")) for table in TABLES}
     check_empty([table for table, rows in counts.items() if rows])
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 200))])
+@pytest.mark.parametrize(
+    "seed", [seed if seed in CI_SEEDS else pytest.param(seed, marks=pytest.mark.release) for seed in range(200)]
+)
 async def test_histories_follow_the_rules(plane, clock, seed):
     world = World(plane, clock, seeded(seed))
     user = User(world)
     worker = Worker(world)
     limit_pages(plane, world.chance.choice([1, 2, 1000]))
     try:
+        await world.set_limits()
         await worker.restart()
         for _ in range(STEPS):
             await act(world, user, worker)

@@ -4,6 +4,8 @@ import hashlib
 
 import msgspec
 
+from blixard.domain.dependency import Dependency, On
+from blixard.domain.job import NewJob
 from blixard.domain.rules.batch import batch_job_id
 from blixard.domain.state_machine import REOPENABLE
 from blixard.domain.unique import Unique, UniquePolicy
@@ -36,11 +38,16 @@ class User:
         jobs = self._model.list_jobs(*states)
         return self._chance.choice(jobs) if jobs else None
 
+    def _list_maps(self, namespace):
+        stored = {job.id for job in self._model.list_jobs() if job.namespace == namespace}
+        return [batch for (space, batch), ids in self._model.maps.items() if space == namespace and stored & set(ids)]
+
     async def submit(self):
         """Submit jobs of one or more functions, which may depend on stored jobs and on each other in any order."""
         world = self._world
         namespace = self._draw_namespace()
         earlier = [job.id for job in self._model.list_jobs() if job.namespace == namespace][-3:]
+        earlier += self._list_maps(namespace)[-1:]
         jobs = []
         for _ in range(self._chance.choice([1, 1, 2, 3, 4])):
             jobs.append(world.draw_job(f"j{next(world.numbers)}", world.draw_key(), earlier))
@@ -84,9 +91,15 @@ class User:
             identity = hashlib.sha256(str(next(world.numbers)).encode()).hexdigest()
             self._maps.append((self._draw_namespace(), identity, world.draw_spec(is_workflow=False), jobs))
         namespace, identity, spec, jobs = self._maps[-1]
-        async with world.operation("open a map"):
+        batch = None
+        async with world.operation("open a map", is_impossible=None):
             opening = OpenBatchRequest(name=spec.name, identity=identity, total=MAP_SIZE)
             batch = await self._plane.batches.open_batch(namespace, opening)
+            self._model.maps[namespace, batch.id] = [batch_job_id(batch.id, index) for index in range(MAP_SIZE)]
+            if batch.submitted < MAP_SIZE:
+                self._model.incomplete.add((namespace, batch.id))
+        if batch is None:
+            return
         for first in range(batch.submitted, MAP_SIZE, MAP_PAGE):
             page = jobs[first : first + MAP_PAGE]
             ids = [batch_job_id(batch.id, first + index) for index in range(len(page))]
@@ -94,6 +107,17 @@ class User:
             async with world.operation("submit a page", expected):
                 request = SubmitRequest(spec=spec, jobs=page, batch=batch.id, first_index=first)
                 await self._plane.submissions.submit(namespace, request)
+                if first + MAP_PAGE >= MAP_SIZE:
+                    self._model.incomplete.remove((namespace, batch.id))
+
+    async def follow_map(self):
+        """Submit a job that waits for the newest map, often in one of that map's sequences."""
+        world = self._world
+        namespace = self._draw_namespace()
+        for batch in self._list_maps(namespace)[-1:]:
+            after = (Dependency(job=batch, on=self._chance.choice([On.COMPLETED, On.ENDED])),)
+            job = NewJob(id=f"j{next(world.numbers)}", sequence=world.draw_key(), after=after)
+            await self._send(namespace, [SubmitRequest(spec=world.draw_spec(is_workflow=False), jobs=[job])])
 
     async def cancel(self):
         if job := self._draw_job("blocked", "pending", "claimed", "in_progress"):
@@ -111,12 +135,15 @@ class User:
 
     async def retry(self):
         if job := self._draw_job("failed", "cancelled"):
-            async with self._world.operation(f"retry {job.id}", refusals=NOT_RETRIED):
+            is_impossible = None if self._model.waits_for_itself(job, is_certain=False, is_retried=True) else False
+            async with self._world.operation(f"retry {job.id}", refusals=NOT_RETRIED, is_impossible=is_impossible):
                 await self._plane.commands.retry_job(job.namespace, job.id)
 
     async def retry_pipeline(self):
         if job := self._draw_job("failed", "cancelled"):
-            async with self._world.operation(f"retry the pipeline of {job.id}", refusals=NOT_RETRIED):
+            async with self._world.operation(
+                f"retry the pipeline of {job.id}", refusals=NOT_RETRIED, is_impossible=None
+            ):
                 await self._plane.new_code.retry(job.namespace, job.id, NewCodeRequest())
 
     async def rerun(self):

@@ -8,6 +8,7 @@ from blixard.core.services.maintenance.pruner import Pruner
 from blixard.core.storage.database import Statement
 from blixard.domain.dependency import Dependency, On
 from blixard.domain.job import NewJob
+from blixard.domain.job_limits import Limit, LimitRule
 from blixard.domain.requirements import JobRequirements
 from blixard.domain.retry import RetryPolicy
 from blixard.errors import InvalidRequest
@@ -18,10 +19,20 @@ from tests.conformance.services.worker import NAMESPACE, make_spec
 NAMESPACES = (NAMESPACE, "neighbor")
 KEYS = ("a", "b", "c")
 QUEUES = ("default", "other")
+LIMIT = "api"
 FUNCTIONS = ("f", "g")
 HOUR = 3600
 DAY = 24 * HOUR
-TABLES = ("jobs", "job_sequences", "sequence_places", "dependencies", "settling", "deferred_retries", "released_keys")
+TABLES = (
+    "jobs",
+    "job_sequences",
+    "sequence_places",
+    "dependencies",
+    "settling",
+    "deferred_retries",
+    "released_keys",
+    "place_borrowers",
+)
 """Pruning must empty these."""
 OBSERVE = Statement("observe", "SELECT namespace, id, state, finished_at, error ->> 'type' FROM jobs")
 
@@ -42,11 +53,21 @@ class World:
     def happens(self, probability):
         return self.chance.random() < probability
 
+    async def set_limits(self):
+        """Give some queues, and each key of a named limit, few places."""
+        for namespace in NAMESPACES:
+            await self.plane.limits.set(namespace, LIMIT, LimitRule(concurrency=1))
+            for queue in QUEUES:
+                if concurrency := self.chance.choice([None, 1, 1, 2]):
+                    await self.plane.limits.set_queue(namespace, queue, LimitRule(concurrency=concurrency))
+
     def draw_spec(self, *, is_workflow, is_child=False):
         options = {"queue": self.chance.choice(QUEUES), "workflow": is_workflow, "requirements": JobRequirements()}
         options["retry"] = RetryPolicy(retries=self.chance.choice([0, 0, 1]), delay=10, jitter=0)
         if self.happens(0.15):
             options[self.chance.choice(["expires", "total_timeout"])] = HOUR
+        if not (is_child and is_workflow) and self.happens(0.3):
+            options["limits"] = (Limit(LIMIT, self.chance.choice(KEYS[:2])),)
         if is_child and not is_workflow and self.happens(0.3):
             options["cleanup"] = True  # It outlives the cancellation of its workflow.
         return make_spec(self.chance.choice(FUNCTIONS), **options)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from blixard.core.services.core import Core
+from blixard.core.services.jobs.retries import Retries
 from blixard.core.services.views import batch_view
 from blixard.domain.grants import InputFile, check_input_paths
 from blixard.domain.rules.batch import BatchKey, batch_id
@@ -32,6 +34,7 @@ class BatchService:
         self._jobs = core.repositories.jobs
         self._batches = core.repositories.batches
         self._blob_access = core.blob_access
+        self._retries = Retries(core)
         self._resolver = core.dependency_resolver
         self._clock = core.clock
 
@@ -42,6 +45,8 @@ class BatchService:
 
         ``request.fresh`` always creates a batch, once for each ``request.key``. ``request.rerun`` retries the failed
         and cancelled jobs of an existing one. ``check_jobs`` may refuse to replace the inputs of some jobs.
+
+        Raises ``UnsafeRun`` if a retried job would wait for itself.
         """
         _check_batch_request(request)
         if request.fresh and request.key is not None:
@@ -128,7 +133,8 @@ class BatchService:
             batch.namespace, batch.id, REOPENABLE, after=after, limit=MAX_BATCH_JOBS
         ):
             for part in await self._jobs.divide(batch.namespace, ids):
-                await self._jobs.retry_levels(batch.namespace, [part], self._clock.now())
+                write = partial(self._jobs.retry_levels, batch.namespace, now=self._clock.now())
+                await self._retries.reopen(batch.namespace, [part], write)
             await self._resolver.resolve()  # A reopened job may be the first of its sequence.
             after = ids[-1]
 

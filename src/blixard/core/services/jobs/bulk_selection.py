@@ -9,7 +9,7 @@ import msgspec
 
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.celery_tasks import REVOKE, CeleryTasks
-from blixard.core.services.jobs.unique_keys import UniqueKeys
+from blixard.core.services.jobs.retries import Retries
 from blixard.domain.event import EventType
 from blixard.domain.state_machine import WAITING, JobState
 from blixard.domain.unique import REPLACED_ERROR
@@ -17,6 +17,7 @@ from blixard.errors import UnsafeRun
 from blixard.protocol.bulk import (
     CHORD_WARNING,
     MAX_WARNINGS,
+    REFUSAL_REASONS,
     REVOKED_ERROR,
     STALE_RESULT_WARNING,
     WORKFLOW_WARNING,
@@ -41,14 +42,14 @@ class Selection(msgspec.Struct, frozen=True):
     jobs: dict[str, JobState]
     skipped: dict[str, SkipReason]
     refusals: dict[str, UnsafeRun] = {}
-    """Why a retry of each job that is skipped for its unique key would be refused."""
+    """Why a retry of each job that is skipped for its unique key or a cycle would be refused."""
 
 
 class BulkSelector:
     def __init__(self, core: Core) -> None:
         self._stored = core.repositories
         self._celery = CeleryTasks(core)
-        self._keys = UniqueKeys(core)
+        self._retries = Retries(core)
 
     async def select(self, namespace: str, request: BulkRequest, ids: Sequence[str]) -> Selection:
         """Apply the request's error type and the action's exemptions to jobs that match its filter."""
@@ -70,8 +71,9 @@ class BulkSelector:
         skipped = {job_id: reason for reason, jobs in exempt.items() for job_id in sorted(jobs)}
         refusals = {}
         if request.action is BulkAction.RETRY:
-            refusals = await self._keys.find_refusals(namespace, [each for each in matching if each not in skipped])
-            skipped |= dict.fromkeys(refusals, SkipReason.UNIQUE_KEY)
+            remaining = [job_id for job_id in matching if job_id not in skipped]
+            refusals = await self._retries.find_refusals(namespace, remaining)
+            skipped |= {job_id: REFUSAL_REASONS[refusal.field] for job_id, refusal in refusals.items()}
         jobs = {job_id: state for job_id, state in matching.items() if job_id not in skipped}
         return Selection(jobs, skipped, refusals)
 

@@ -8,7 +8,7 @@ from functools import partial
 
 from blixard.core.services.core import Core
 from blixard.core.services.dispatch.avoidance import AvoidanceService
-from blixard.core.services.jobs.unique_keys import UniqueKeys
+from blixard.core.services.jobs.retries import Retries
 from blixard.core.services.views import job_view, requeued_view
 from blixard.core.storage.repositories.jobs import ChangedJob
 from blixard.domain.dependency import On
@@ -53,7 +53,7 @@ class JobCommandService:
         self._leases = core.repositories.leases
         self._dependencies = core.repositories.dependencies
         self._avoidance = AvoidanceService(core)
-        self._keys = UniqueKeys(core)
+        self._retries = Retries(core)
         self._resolver = core.dependency_resolver
         self._clock = core.clock
 
@@ -146,8 +146,8 @@ class JobCommandService:
         The job is blocked if it depends on another reopened job, and goes to the end of its sequence. Dependents that
         were already resolved are unaffected. With ``keep_time``, no job starts before its time.
 
-        Raises ``JobNotFound``, ``UnsafeRun`` if another job holds its unique key, or ``InvalidTransition`` if the job's
-        state or the outcome of a dependency prevents it from running.
+        Raises ``JobNotFound``, ``UnsafeRun`` if another job holds its unique key or it would wait for itself, or
+        ``InvalidTransition`` if the job's state or the outcome of a dependency prevents it from running.
         """
         before = await self._jobs.find_by_id(namespace, check_id(job_id))
         if before is None:
@@ -156,7 +156,7 @@ class JobCommandService:
         _, turn = await self._schedules.chain_runs(namespace, [job_id])
         run_now = None if keep_time else job_id
         write = partial(self._jobs.retry_levels, namespace, now=now, run_now=run_now, preceding=turn)
-        reopened = await self._keys.reopen(namespace, [[job_id]], write) > 0
+        reopened = await self._retries.reopen(namespace, [[job_id]], write) > 0
         if reopened and before.sequence is not None:
             await self._resolver.resolve()
         requeued = reopened or (not keep_time and await self._jobs.run_now(namespace, job_id, now))

@@ -8,8 +8,8 @@ from functools import partial
 import msgspec
 
 from blixard.core.services.core import Core
+from blixard.core.services.jobs.retries import Retries
 from blixard.core.services.jobs.retry_order import check_spread, chunk_levels, drop_with_dependents, group_by_level
-from blixard.core.services.jobs.unique_keys import UniqueKeys
 from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.repositories.dependencies import PipelineJob
 from blixard.domain.identifiers.ids import check_id
@@ -29,7 +29,7 @@ class NewCodeService:
         self._specs = core.repositories.placement
         self._schedules = core.repositories.schedules
         self._workflows = core.repositories.workflows
-        self._keys = UniqueKeys(core)
+        self._retries = Retries(core)
         self._placement = core.placement
         self._blobs = core.blobs
         self._blob_access = core.blob_access
@@ -54,7 +54,8 @@ class NewCodeService:
         remaining jobs stay failed or cancelled.
 
         Raises ``JobNotFound``, ``BlobNotFound``, ``InvalidTransition``, ``LimitExceeded``, ``UnsafeRun`` if a job
-        cannot take its unique key, or ``InvalidRequest`` if no job uses the code to be replaced.
+        cannot take its unique key or would wait for itself, or ``InvalidRequest`` if no job uses the code to be
+        replaced.
         """
         check_spread(request.spread)
         run_now = None if request.keep_time else job_id
@@ -77,7 +78,7 @@ class NewCodeService:
             raise InvalidRequest(
                 "these jobs form a dependency cycle", field="job", hint="resubmit the jobs without the cycle"
             )
-        await self._keys.check_retry(namespace, [job.id for job in pipeline])
+        await self._retries.check(namespace, [job.id for job in pipeline])
         specs = await self._placement.get_specs({job.spec_id for job in pipeline})
         if request.code and check_specs is not None:
             await check_specs(specs.values())
@@ -166,7 +167,7 @@ class NewCodeService:
         )
         reopened = 0
         for part in chunk_levels([job.id for job in level] for level in levels):
-            reopened += await self._keys.reopen(namespace, part, write)
+            reopened += await self._retries.reopen(namespace, part, write)
         if any(job.sequence for level in levels for job in level):
             await self._resolver.resolve()
         if not reopened:  # A concurrent call has already retried these jobs.

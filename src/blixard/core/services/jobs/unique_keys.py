@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -11,7 +11,7 @@ from blixard.core.services.jobs.dependencies import check_keys
 from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.repositories.dependencies import PlacedJob
 from blixard.core.storage.repositories.placement import is_spec_pruned
-from blixard.core.storage.repositories.unique_keys import OwnKey, is_key_taken
+from blixard.core.storage.repositories.unique_keys import OwnKey
 from blixard.domain.dependency import Dependency, On
 from blixard.domain.job import NewJob
 from blixard.domain.state_machine import JobState
@@ -106,36 +106,6 @@ class UniqueKeys:
                 continue
             refusals[wanted.job_id] = UnsafeRun(f"{subject}: {reason}", field="unique_key", hint=hint)
         return refusals
-
-    async def check_retry(self, namespace: str, ids: Sequence[str]) -> None:
-        """Raise ``UnsafeRun`` unless a retry of these jobs can take all their keys."""
-        for refusal in (await self.find_refusals(namespace, ids)).values():
-            raise refusal
-
-    async def reopen(
-        self,
-        namespace: str,
-        levels: Sequence[Sequence[str]],
-        write: Callable[[Sequence[Sequence[str]]], Awaitable[int]],
-        skipped: dict[str, UnsafeRun] | None = None,
-    ) -> int:
-        """Call ``write``, which reopens jobs in one commit, and return its result.
-
-        If a job's key is held, raise ``UnsafeRun``. With ``skipped``, add the job to that, and reopen the others.
-        """
-        for _ in range(MAX_KEY_RETRIES):
-            try:
-                return await write(levels)
-            except ConstraintFailed as error:
-                if not is_key_taken(error):
-                    raise
-            ids = [job_id for level in levels for job_id in level]
-            if skipped is None:
-                await self.check_retry(namespace, ids)
-            else:
-                skipped |= await self.find_refusals(namespace, ids)
-                levels = [[job_id for job_id in level if job_id not in skipped] for level in levels]
-        raise Conflict("too much contention for the unique key", hint="repeat the retry")
 
 
 def _link_successor(job: NewJob, own: Mapping[str, OwnKey], now: int, *, may_return: bool) -> NewJob:

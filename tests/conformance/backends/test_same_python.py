@@ -105,6 +105,15 @@ async def test_what_a_function_prints_and_what_its_child_processes_write_keep_th
 
 
 @pytest.mark.requires(Capability.FUNCTIONS)
+@pytest.mark.parametrize("crash", ["os.kill(os.getpid(), 9)", "ctypes.string_at(0)"], ids=["kill", "segfault"])
+async def test_every_printed_line_survives_a_crash(rig: Rig, crash: str) -> None:
+    source = f"import ctypes, os\ndef job():\n    for n in range(3000): print(n)\n    {crash}\n"
+    outcome, heard = await rig.run(rig.function(source))
+    assert outcome.kind is not OutcomeKind.COMPLETED
+    assert heard.stdout.split() == list(map(str, range(3000)))
+
+
+@pytest.mark.requires(Capability.FUNCTIONS)
 @pytest.mark.parametrize("is_script", [False, True], ids=["function", "script"])
 async def test_processes_that_are_left_may_finish_and_others_are_named(rig: Rig, *, is_script: bool) -> None:
     """A program of its own would leave them behind, and what they write would still come."""

@@ -17,6 +17,7 @@ import msgspec
 from blixard.domain.job_io.job_call import JobReply, decode_call, encode
 from blixard.domain.rules.limits import MAX_ALLOWED_HOSTS, MAX_OPEN_JOB_CALLS
 from blixard.execution.backends.attempt import Attempt
+from blixard.execution.backends.channel_reader import read_packets
 from blixard.execution.backends.contract import OutputStream
 from blixard.execution.backends.executor.messages import (
     CALL_TAG,
@@ -67,11 +68,6 @@ from blixard.system.packet_socket import RECEIVE_FLAGS, create_socket_pair
 
 CHANNEL_BYTES = 128 * 1024
 """A channel's buffer size in each direction. Linux doubles it and charges at least 800 bytes per packet."""
-MAX_PACKETS = 1024
-"""Maximum packets read at a time, so that one job cannot starve the others.
-
-A channel holds fewer, so everything that was in it when reading began is read.
-"""
 PIPE_BYTES = 1024 * 1024
 """Requested size of a job's output pipes, so that the job rarely waits for its worker."""
 _READ_BYTES = 256 * 1024
@@ -323,24 +319,20 @@ class Runner:
             self.read_channel()
 
     def read_channel(self) -> None:
-        with contextlib.suppress(BlockingIOError):
-            for _ in range(MAX_PACKETS):
-                if self._channel is None or self.is_broken:
-                    return
-                if not self._receive():
-                    break
-        self._update_head_start_time()
-
-    def _receive(self) -> bool:
+        if not self._is_readable():
+            return
         try:
-            received = self._reader.receive()
-            if received is None:
-                return False
-            close_all(received[1])
-            self._handle_packet(received[0])
+            for packet in filter(None, read_packets(self._reader)):
+                self._handle_packet(packet)
+                if not self._is_readable():
+                    return
         except INVALID_PACKET_ERRORS:
             self._mark_broken()
-        return True
+        else:
+            self._update_head_start_time()
+
+    def _is_readable(self) -> bool:
+        return self._channel is not None and not self.is_broken
 
     def _mark_broken(self) -> None:
         """Kill the process and ignore further packets, because a job has written to the channel."""
@@ -360,10 +352,10 @@ class Runner:
         except INVALID_PACKET_ERRORS:
             return True
 
-    def _handle_packet(self, packet: memoryview | bytes) -> None:
+    def _handle_packet(self, packet: bytes) -> None:
         stream = _OUTPUT.get(packet[0])
         if stream is not None:
-            self._handle_output(stream, int.from_bytes(packet[1:_DATA], "little"), bytes(packet[_DATA:]))
+            self._handle_output(stream, int.from_bytes(packet[1:_DATA], "little"), packet[_DATA:])
         elif packet[0] == CALL_TAG[0]:
             self._handle_call(int.from_bytes(packet[1:_DATA], "little"), packet[_DATA:])
         elif packet[0] == JOURNAL_TAG[0]:
@@ -378,7 +370,7 @@ class Runner:
         if self.sent and self.sent[0].number == number:  # Ignore messages from processes left over from earlier calls.
             self.sent[0].write(stream, data)
 
-    def _handle_call(self, number: int, data: memoryview | bytes) -> None:
+    def _handle_call(self, number: int, data: bytes) -> None:
         call = decode_call(data)
         self._catch_up(number)
         if self.sent and self.sent[0].number == number:

@@ -17,6 +17,11 @@ def write(log, data):
     log.flush()
 
 
+def render(records, *, as_json):
+    formatter = _EventFormatter(as_json=as_json, has_colors=False)
+    return [line for record in records for line in formatter.format(record).split("\n")]
+
+
 def test_lines_do_not_depend_on_the_writes():
     chance = random.Random(1)
     for _ in range(200):
@@ -57,6 +62,7 @@ async def test_replaced_tokens_are_masked(caplog, tmp_path):
 async def test_a_flood_is_bounded_and_shares_the_loop(caplog, monkeypatch):
     monkeypatch.setattr(app_log, "MAX_BACKLOG_BYTES", 1)
     monkeypatch.setattr(app_log, "SLICE_SECONDS", -1)
+    monkeypatch.setattr(app_log, "LINES_PER_RECORD", 1)
     log = AppLog({})
     stream = log.open_process_stream()
     stream.write(b"a\nb\n")
@@ -115,6 +121,17 @@ async def test_both_job_ids_are_kept(caplog):
     log = AppLog({})
     log.open_job_stream("job_1").write(b'{"job_id": 7}\n{"job_id": "job_1"}\n')
     log.flush()
-    formatter = _EventFormatter(as_json=True, has_colors=False)
-    events = [json.loads(formatter.format(record)) for record in caplog.records]
+    events = list(map(json.loads, render(caplog.records, as_json=True)))
     assert events == [{"job_id": 7, "blixard_job_id": "job_1"}, {"job_id": "job_1"}]
+
+
+@pytest.mark.parametrize("as_json", [True, False])
+async def test_lines_share_records_and_stay_separate_events(caplog, as_json):
+    caplog.set_level(logging.INFO)
+    log = AppLog({})
+    log.open_job_stream("job_1").write(b"".join(b"line %d.\n" % number for number in range(320)))
+    log.flush()
+    assert len(caplog.records) <= 10
+    events = render(caplog.records, as_json=as_json)
+    for number, event in zip(range(320), events, strict=True):
+        assert all(part in event for part in (f"line {number}.", "job_1", "info"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import itertools
 import logging
 import re
 import time
@@ -31,6 +32,8 @@ ENTRY_BYTES = 512
 """Approximate memory of an entry in the backlog, apart from its text."""
 SLICE_SECONDS = 0.005
 """Time for which logging may occupy the event loop, which also renews the leases."""
+LINES_PER_RECORD = 32
+"""A log record costs several times as much as rendering a line, so lines that arrive together share one."""
 FLUSH_SECONDS = 2.0
 MAX_TOKENS = 8
 _SECRET_NAME = re.compile(r"(TOKEN|SECRET|PASSWORD|PASSWD|API_?KEY|_PASS|_PWD)(_|$)|_KEY$", re.IGNORECASE)
@@ -82,7 +85,7 @@ class AppLog:
         self._tokens: deque[str] = deque(maxlen=MAX_TOKENS)
         self._masker = Masker(self._secrets)
         self._backlog: deque[tuple[int, Iterator[None]]] = deque()
-        """The size of each entry, and a generator that logs one event per step."""
+        """The size of each entry, and a generator that logs one record per step."""
         self._size = 0
         self._dropped = 0
         self._read_token()
@@ -115,7 +118,7 @@ class AppLog:
         self._backlog.clear()
         self._report_dropped()
 
-    def _add_lines(self, emit: Callable[[str], None], lines: bytes) -> None:
+    def _add_lines(self, emit: Callable[[list[str]], None], lines: bytes) -> None:
         self._add(len(lines), self._log_lines(emit, lines), MAX_BACKLOG_BYTES)
 
     def _add(self, size: int, steps: Iterator[None], limit: int) -> None:
@@ -149,10 +152,11 @@ class AppLog:
             _log.warning("the app writes faster than the worker can log", dropped_bytes=self._dropped)
             self._dropped = 0
 
-    def _log_lines(self, emit: Callable[[str], None], lines: bytes) -> Iterator[None]:
-        for line in io.BytesIO(self._masker.mask_complete(lines)):  # A secret may span lines.
-            if masked := line.rstrip(b"\r\n"):
-                emit(masked[:MAX_LINE_BYTES].decode(errors="replace"))
+    def _log_lines(self, emit: Callable[[list[str]], None], lines: bytes) -> Iterator[None]:
+        masked = io.BytesIO(self._masker.mask_complete(lines))  # A secret may span lines.
+        while group := [line.rstrip(b"\r\n") for line in itertools.islice(masked, LINES_PER_RECORD)]:
+            if texts := [line[:MAX_LINE_BYTES].decode(errors="replace") for line in group if line]:
+                emit(texts)
             yield
 
     def _log_failure(self, ref: AttemptRef, name: str, error: AttemptError) -> Iterator[None]:

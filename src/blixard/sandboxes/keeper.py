@@ -23,6 +23,7 @@ from typing import Any
 from blixard.domain.artifact import KEEP_TMP_VARIABLE, OUTPUT_VARIABLE, STARTUP_VARIABLE
 from blixard.errors import is_disk_full
 from blixard.execution.backends.sandbox.plan import IMAGE
+from blixard.garbage import LARGE_BLOCK_BYTES, REUSE_SECONDS, raise_dynamic_thresholds, trim_heap
 from blixard.sandboxes import files, messages, snapshots
 from blixard.sandboxes.child import READ_BYTES, Child
 from blixard.sandboxes.contexts import InterpreterContexts
@@ -93,6 +94,8 @@ class SandboxAgent:
         self._programs: dict[int, Child] = {}
         self._contexts = InterpreterContexts(self._selector, self._notify, python)
         self._is_done = False
+        self._trim_at: float | None = None
+        """When to release the memory that the chunks of a large file have been reusing."""
         uploads = files.Uploads()
         tmp_packer = snapshots.TmpPacker()
         self._handlers: Mapping[
@@ -125,7 +128,10 @@ class SandboxAgent:
     def serve(self) -> None:
         self._selector.register(self._host, selectors.EVENT_READ, self._receive)
         while not self._is_done:
-            self._step(None)
+            self._step(None if self._trim_at is None else REUSE_SECONDS)
+            if self._trim_at is not None and time.monotonic() >= self._trim_at:
+                self._trim_at = None
+                trim_heap()
 
     def _step(self, seconds: float | None) -> None:
         events = self._selector.select(GATHER_SECONDS if self._unsent else seconds)
@@ -150,6 +156,8 @@ class SandboxAgent:
         for message in messages.take_messages(self._received):
             command = messages.decode_command(message)
             reply = self._execute(command)
+            if len(message) + len(reply.value) >= LARGE_BLOCK_BYTES:
+                self._reuse_large_blocks()
             if (
                 isinstance(command, messages.StartProgram | messages.RunCell)
                 and command.follow
@@ -158,6 +166,11 @@ class SandboxAgent:
                 self._unsent += messages.encode_frame(reply)
             else:
                 self._notify(reply)
+
+    def _reuse_large_blocks(self) -> None:
+        if self._trim_at is None:
+            raise_dynamic_thresholds()
+        self._trim_at = time.monotonic() + REUSE_SECONDS
 
     def _execute(self, command: messages.AgentCommand) -> messages.AgentReply:
         try:

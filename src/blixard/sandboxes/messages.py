@@ -373,6 +373,6 @@ def decode_length(head: bytes) -> int:
 def take_messages(received: bytearray) -> Iterator[bytes]:
     """Remove and yield the complete messages in ``received``. Raise ``ValueError`` for an oversized one."""
     while len(received) >= 4 and len(received) >= 4 + (length := decode_length(bytes(received[:4]))):
-        message = bytes(received[4 : 4 + length])
+        message = bytes(memoryview(received)[4 : 4 + length])
         del received[: 4 + length]
         yield message

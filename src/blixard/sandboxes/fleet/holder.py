@@ -31,6 +31,7 @@ from blixard.errors import (
 )
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.filesystem import sync_path, translate_os_errors
+from blixard.garbage import reuse_large_blocks
 from blixard.protocol.boxes import DELETE_SANDBOX, PAUSE_SANDBOX, SANDBOX, CreateSandboxRequest
 from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
@@ -96,7 +97,9 @@ class Holder(SandboxHost):
                 await stream.send(HostReply())
                 await stream.relay(connected)
         else:
-            await stream.send(HostReply(await self.dispatch(call)))
+            reply = await self.dispatch(call)
+            reuse_large_blocks(len(call.body) + len(reply))
+            await stream.send(HostReply(reply))
 
     @contextlib.asynccontextmanager
     async def connect_port(self, call: PortCall) -> AsyncIterator[socket.socket]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -78,7 +79,8 @@ class LogFollower:
         return page.ended or (until_empty and not page.entries)
 
     def _emit(self, page: LogPageView) -> None:
-        for entry in page.entries:
-            self._sink(entry)
+        # The store splits a large write into records of a few KiB. Printing each would cost a system call.
+        for (at, stream), entries in itertools.groupby(page.entries, lambda entry: (entry.at, entry.stream)):
+            self._sink(LogEntry(at=at, stream=stream, data=b"".join([entry.data for entry in entries])))
         self._offset = page.offset
         self.is_complete = self.is_complete and not page.dropped

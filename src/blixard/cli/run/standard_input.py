@@ -25,6 +25,8 @@ if not IS_WINDOWS:
     import fcntl
     import termios
 
+    from blixard.system.descriptors import resize_pipe
+
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
 
@@ -94,6 +96,8 @@ class InputSender:
         is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
         self._offset = os.lseek(descriptor, 0, os.SEEK_CUR) if is_file else None
         """Read offset in a regular file. The descriptor's own offset is left alone, because it may be shared."""
+        if IS_LINUX:
+            resize_pipe(descriptor, PART_BYTES)  # With the default size, a part would often have only 64 KiB.
 
     async def send(self) -> None:
         """Send all input and return once it is stored. Errors from the client propagate."""

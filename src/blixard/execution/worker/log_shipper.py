@@ -20,7 +20,7 @@ from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.protocol.workers import LogBatch
 
 FLUSH_SECONDS = 0.02
-FLUSH_BYTES = 64 * KIB
+"""How long output waits for more, unless it fills a request or its attempt has ended."""
 MAX_CALL_BYTES = 768 * KIB
 """Keeps a request, including its envelope, below the 1 MiB limit of many proxies."""
 MIN_CALL_BYTES = 4 * KIB
@@ -32,6 +32,7 @@ BACKPRESSURE_BYTES = MAX_BUFFERED_BYTES // 4
 RECORD_OVERHEAD = 64
 """Memory overhead per record, counted so that the limit also holds for jobs that write single bytes."""
 MERGE_MICROSECONDS = 20_000
+MERGE_BYTES = 64 * KIB
 RECORD_BYTES = 4 * KIB
 """Longer output is split at line boundaries. Each record has its own checksum, which confines disk corruption."""
 logger = logging.getLogger(__name__)
@@ -74,7 +75,7 @@ class _AttemptOutput:
     def add(self, at: int, stream: OutputStream, data: bytes) -> int:
         """Buffer ``data`` and return the memory that it adds."""
         last = self.records[-1] if self.records else None
-        if last and last.stream is stream and at - last.at < MERGE_MICROSECONDS and len(last.data) < FLUSH_BYTES:
+        if last and last.stream is stream and at - last.at < MERGE_MICROSECONDS and len(last.data) < MERGE_BYTES:
             last.data += data
             return len(data)
         self.records.append(_Record(at, stream, data))
@@ -112,7 +113,7 @@ class LogShipper:
         self._buffered += output.add(at, stream, data)
         self._pending[ref] = output
         self._has_data.set()
-        if self._buffered >= FLUSH_BYTES:
+        if self._buffered >= self._call_bytes:
             self._urgent.set()
 
     def is_behind(self) -> bool:
@@ -135,9 +136,12 @@ class LogShipper:
         output.is_cancelled = is_cancelled
         output.done = asyncio.get_running_loop().create_future()
         self._pending[ref] = output
+        self._skip_wait()
+        await output.done
+
+    def _skip_wait(self) -> None:
         self._has_data.set()
         self._urgent.set()
-        await output.done
 
     def discard(self, ref: AttemptRef) -> None:
         """Drop the buffered output of an attempt whose lease is lost."""
@@ -156,7 +160,7 @@ class LogShipper:
             self._has_data.clear()
             self._urgent.clear()
             try:
-                while self._pending:
+                if self._pending:
                     await self._send_batches()
             except SessionExpired as error:
                 self._listener.on_expired(error)
@@ -197,6 +201,8 @@ class LogShipper:
             )
             if output.records:
                 self._pending[output.ref] = output
+        if self._pending:
+            self._skip_wait()
         return batches
 
     def _pop_records(self, output: _AttemptOutput, remaining: int) -> list[LogRecord]:
@@ -231,6 +237,7 @@ class LogShipper:
                 continue
             if output.ended or not is_at_minimum:
                 self._pending[batch.ref] = output
+                self._skip_wait()
             if is_at_minimum:
                 output.dropped += sum(len(record.data) for record in batch.records)
                 continue

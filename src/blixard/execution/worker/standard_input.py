@@ -13,6 +13,7 @@ from blixard.domain.clock import Clock
 from blixard.domain.job_io.standard_input import READ_CALL, SENDER_TIMEOUT_SECONDS, STEP_BYTES, InputPage, ReadInput
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
+from blixard.domain.rules.limits import MIB
 from blixard.errors import BlixardError
 from blixard.execution.backends.readiness import wait_until_ready
 from blixard.execution.backends.zygote.messages import OPEN_TO_JOB
@@ -20,10 +21,12 @@ from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.protocol.workers import JobCallRequest
-from blixard.system.descriptors import find_reopening_path, set_pipe_mode
+from blixard.system.descriptors import find_reopening_path, resize_pipe, set_pipe_mode
 
 WAIT_SECONDS = 2.0
 """Long-poll wait for more input. Must be shorter than the gateway's timeout."""
+PIPE_BYTES = MIB
+"""A page of input fits in the pipe, so that the job can read it while the next one is fetched."""
 
 
 class StandardInput:
@@ -40,6 +43,7 @@ class StandardInput:
         self.reading, self.writing = os.pipe()
         os.set_blocking(self.writing, False)
         set_pipe_mode(self.reading, OPEN_TO_JOB)
+        resize_pipe(self.writing, PIPE_BYTES)
         self.problem = ""
         """Why the rest of the input is unavailable, or an empty string."""
 

@@ -158,6 +158,7 @@ LOGS = Route(
     path="/jobs/{job_id}/logs",
     request=NOTHING,
     reply=LogPageView,
+    has_msgpack=True,
     scopes=READ_SCOPE,
     query=LogsQuery,
 )

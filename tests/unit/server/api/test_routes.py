@@ -179,6 +179,7 @@ async def test_a_worker_runs_a_job_by_registering_syncing_and_saying_good_bye(ap
     assert reported.status_code == 200, reported.text
     detail = (await api.client.get(f"/jobs/{job}")).json()
     assert (detail["state"], detail["result"]) == ("completed", 42)
+    assert b"hello\n" in (await api.client.get(f"/jobs/{job}/logs", headers={"accept": routes.MSGPACK})).content
     logs = (await api.client.get(f"/jobs/{job}/logs")).json()
     assert logs["entries"][0]["data"] == "aGVsbG8K"
     assert (await api.client.delete(f"/workers/{session}")).status_code == 204

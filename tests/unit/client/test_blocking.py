@@ -7,6 +7,7 @@ import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from typing import Self
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from blixard.client import blocking
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client
 from blixard.client.local.store_monitor import StoreMonitor
+from blixard.client.read_ahead import MAX_READ_AHEAD
 from blixard.errors import InvalidRequest, ServerUnreachable, StoreDamaged, StoreFull
 from blixard.protocol.system import Health
 from tests.unit.cli.fake_client import FakeClient, FakeStore
@@ -45,6 +47,53 @@ def test_an_error_shows_the_program_and_not_the_client() -> None:
                 call(fail)
             assert len(traceback.extract_tb(caught.value.__traceback__)) <= 3
             assert isinstance(caught.value.__cause__, OSError)
+
+
+class Streaming(FakeClient):
+    """Has 2,000 numbers instead of events, and then loses its server."""
+
+    produced = 0
+    is_closed = False
+
+    async def stream_events(self, **_):
+        try:
+            for number in range(2_000):
+                self.produced += 1
+                yield number
+            raise ServerUnreachable("no answer")
+        finally:
+            self.is_closed = True
+
+
+def test_events_change_threads_in_batches_and_precede_their_error():
+    received = []
+    with (
+        Client(lambda: Streaming(FakeStore())) as client,
+        mock.patch.object(client, "_call", wraps=client._call) as call,
+        pytest.raises(ServerUnreachable),
+    ):
+        received.extend(client.stream_events())
+    assert received == list(range(2_000))
+    assert call.call_count <= 10
+
+
+def test_an_abandoned_stream_of_events_has_read_little_and_is_closed():
+    source = Streaming(FakeStore())
+    with Client(lambda: source) as client:
+        events = client.stream_events()
+        next(events)
+        events.close()
+        assert source.is_closed
+    assert source.produced <= 2 * MAX_READ_AHEAD + 1
+
+
+def test_closing_it_between_two_events_ends_their_stream():
+    client = Client(lambda: Streaming(FakeStore()))
+    events = client.stream_events()
+    next(events)
+    client.close()
+    with client, pytest.raises(InvalidRequest, match="closed during this call"):
+        list(events)
 
 
 class Filling(FakeClient):

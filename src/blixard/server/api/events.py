@@ -23,7 +23,7 @@ from blixard.server.api.waits import ClientDisconnected
 
 HEARTBEAT_SECONDS = 15.0
 BATCH_SECONDS = 0.02
-"""Delay between pages, so that a busy server sends events in batches."""
+"""Delay once a reader has caught up, so that a busy server sends events in batches."""
 MAX_POSITION_DIGITS = 16
 _encoder = msgspec.json.Encoder()
 _HEADERS = [
@@ -108,7 +108,7 @@ class _EventReader:
                     if self._call.is_stopping:
                         yield encode_notice("end", {"reason": "the server is stopping", "more": not self._follow})
                         return
-                    await asyncio.sleep(BATCH_SECONDS)
+                    await asyncio.sleep(0 if page.more else BATCH_SECONDS)
         except (EventsGone, Unavailable) as error:
             yield encode_notice("error", problem_from_error(error))
 

@@ -40,6 +40,13 @@ async def test_what_there_is_comes_as_events_with_ids_and_then_the_end(api: Api)
     assert (beat, end["event"]) == ({"id": "2"}, "end")
 
 
+async def test_stored_events_are_sent_without_a_pause(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events, "BATCH_SECONDS", 10 * PATIENCE)
+    await api.submit(600)
+    answer = await asyncio.wait_for(api.client.get("/events", params={"follow": "false", "after": "0"}), PATIENCE)
+    assert answer.text.count("event: submitted") == 600
+
+
 async def test_asking_for_the_headers_alone_follows_nothing(api: Api) -> None:
     answer = await asyncio.wait_for(api.client.head("/events"), PATIENCE)
     assert (answer.status_code, answer.headers["content-type"], answer.content) == (200, "text/event-stream", b"")

@@ -45,8 +45,11 @@ class Message(msgspec.Struct, frozen=True):
 class Receiver:
     """Use as ``async with``. Notes every message whole, also those it does not accept."""
 
-    def __init__(self, plan: Plan = lambda _: GOOD) -> None:
+    def __init__(self, plan: Plan = lambda _: GOOD, *, per_connection: int = 1) -> None:
         self.plan = plan
+        self.per_connection = per_connection
+        """After this many answers, it closes a connection without notice."""
+        self.connections = 0
         self.messages: list[Message] = []
         self._server: asyncio.Server | None = None
         self._hanging: set[asyncio.StreamWriter] = set()
@@ -73,14 +76,17 @@ class Receiver:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._hanging.add(writer)
+        self.connections += 1
         with suppress(asyncio.IncompleteReadError, ConnectionError):
-            head = (await reader.readuntil(b"\r\n\r\n")).decode()
-            lines = head.split("\r\n")[1:]
-            headers = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines if line)}
-            body = await reader.readexactly(int(headers["content-length"]))
-            self.messages.append(Message(headers, body))
-            said = self.plan(len(self.messages))
-            if said is not None:
+            for _ in range(self.per_connection):
+                head = (await reader.readuntil(b"\r\n\r\n")).decode()
+                lines = head.split("\r\n")[1:]
+                headers = {k.lower(): v for k, _, v in (line.partition(": ") for line in lines if line)}
+                body = await reader.readexactly(int(headers["content-length"]))
+                self.messages.append(Message(headers, body))
+                said = self.plan(len(self.messages))
+                if said is None:
+                    return
                 writer.write(said)
                 await writer.drain()
-                writer.close()
+            writer.close()

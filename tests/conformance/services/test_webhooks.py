@@ -9,6 +9,7 @@ import socket
 from collections.abc import AsyncIterator
 from importlib.resources import files
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -89,6 +90,29 @@ async def test_events_arrive_signed_in_order_and_once(plane: ControlPlane) -> No
         assert not receiver.messages[0].is_signed_with(encode_secret(b"x" * 32))
         assert len({message.id for message in receiver.messages}) == 5
         assert ((await view(plane)).delivered, (await view(plane)).problem) == (5, None)
+
+
+async def test_a_message_costs_one_commit_and_no_connection(plane):
+    async with Receiver(per_connection=10) as receiver:
+        await add(plane, receiver.url, events=(EventType.SUBMITTED,))
+        jobs = await submit(plane, 25)
+        database = plane.database
+        with (
+            mock.patch.object(database, "write", wraps=database.write) as write,
+            mock.patch.object(database, "transaction", wraps=database.transaction) as transaction,
+        ):
+            assert await send(plane) == 25
+    assert (write.call_count + transaction.call_count, receiver.connections) == (25, 3)
+    assert [message.job for message in receiver.messages] == jobs
+    assert [each.status for each in await plane.webhooks.deliveries(NAMESPACE, "hook")] == [204] * 25
+
+
+async def test_a_new_connection_that_is_closed_without_an_answer_is_a_failure(plane):
+    async with Receiver(lambda _: b"") as receiver:
+        await add(plane, receiver.url)
+        await cancelled(plane)
+        assert await send(plane) == 0
+    assert (len(receiver.messages), (await view(plane)).attempt) == (1, 1)
 
 
 async def test_a_restored_store_repeats_no_message_id(tmp_path, clock):

@@ -101,6 +101,11 @@ class KeySource:
                 self._ring = KeyRing(self._load(create=create))
             return self._ring
 
+    def find_loaded(self, sealed: str) -> KeyRing | None:
+        """Return the ring if it is in memory and has the key of a sealed value. This never blocks."""
+        ring = self._ring
+        return ring if ring is not None and sealed.partition(".")[0] in ring.ids else None
+
     def ring_for(self, sealed: str) -> KeyRing:
         """Return a ring with the key of a sealed value, or raise ``ConfigError``.
 

@@ -1,8 +1,8 @@
 """Send webhook requests, with protection against server-side request forgery.
 
-Private addresses are rejected by default. The host name is resolved once, every address is checked, and the connection
-uses a checked address, which prevents DNS rebinding. Redirects are not followed, and proxy environment variables are
-ignored.
+Private addresses are rejected by default. For each connection, the host name is resolved once, every address is
+checked, and a checked address is used, which prevents DNS rebinding. Redirects are not followed, and proxy environment
+variables are ignored.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from blixard.protocol.transport.problems import parse_retry_after
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from types import SimpleNamespace
 
     import aiohttp
     from aiohttp.abc import ResolveResult
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT = 5.0
 RESPONSE_TIMEOUT = 15.0
 """Total timeout for one delivery."""
+IDLE_SECONDS = 1.0
+"""How long a connection waits for another message. Receivers usually keep an idle connection open for longer."""
 MAX_RESPONSE_BYTES = 2_048
 """How much of an error response is read for the error message."""
 
@@ -53,7 +56,7 @@ class WebhookTransport(Protocol):
 
 
 class HttpWebhookTransport:
-    """Posts each message over a new connection. ``allow_private`` permits loopback and private addresses."""
+    """Posts consecutive messages over one connection. ``allow_private`` permits loopback and private addresses."""
 
     def __init__(self, *, allow_private: bool) -> None:
         self._allow_private = allow_private
@@ -66,8 +69,9 @@ class HttpWebhookTransport:
         started_at = time.monotonic()
         try:
             check_url(url, allow_private=self._allow_private)
-            session = self._open()
-            async with session.post(url, data=body, headers=headers, allow_redirects=False) as response:
+            async with asyncio.timeout(RESPONSE_TIMEOUT):
+                response = await self._send(url, headers, body)
+            async with response:
                 if 200 <= response.status < 300:  # the body of a successful response is ignored
                     return DeliveryResult(status=response.status, error=None, seconds=time.monotonic() - started_at)
                 content = b""
@@ -90,6 +94,20 @@ class HttpWebhookTransport:
         except (aiohttp.ClientError, OSError) as failed:
             return DeliveryResult(status=None, error=_describe_error(failed), seconds=time.monotonic() - started_at)
 
+    async def _send(self, url: str, headers: Mapping[str, str], body: bytes) -> aiohttp.ClientResponse:
+        """Return the response. If the receiver has closed a connection that was kept open, use another one."""
+        import aiohttp
+
+        while True:
+            trace = {"is_reused": False}
+            try:
+                return await self._open().post(
+                    url, data=body, headers=headers, allow_redirects=False, trace_request_ctx=trace
+                )
+            except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
+                if not trace["is_reused"]:
+                    raise
+
     async def close(self) -> None:
         """Close all connections. Idempotent, and safe to call before the first message."""
         session, self._session = self._session, None
@@ -102,15 +120,25 @@ class HttpWebhookTransport:
         if self._session is None:
             connector = aiohttp.TCPConnector(
                 resolver=_make_validating_resolver(allow_private=self._allow_private),
-                force_close=True,
+                keepalive_timeout=IDLE_SECONDS,
                 use_dns_cache=False,
             )
             timeout = aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT, connect=CONNECT_TIMEOUT)
+            tracing = aiohttp.TraceConfig()
+            tracing.on_connection_reuseconn.append(_note_reuse)
             # All namespaces share this session, so it must not keep cookies.
             self._session = aiohttp.ClientSession(
-                connector=connector, timeout=timeout, trust_env=False, cookie_jar=aiohttp.DummyCookieJar()
+                connector=connector,
+                timeout=timeout,
+                trust_env=False,
+                cookie_jar=aiohttp.DummyCookieJar(),
+                trace_configs=[tracing],
             )
         return self._session
+
+
+async def _note_reuse(_session: aiohttp.ClientSession, context: SimpleNamespace, _params: object) -> None:
+    context.trace_request_ctx["is_reused"] = True
 
 
 def _make_validating_resolver(*, allow_private: bool) -> aiohttp.abc.AbstractResolver:

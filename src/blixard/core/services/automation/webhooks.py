@@ -157,9 +157,10 @@ class WebhookService:
         """
         now = get_system_clock(self._clock).now()
         body = _encoder.encode({"type": kind, "timestamp": at or to_datetime(now), "data": data})
+        sealed = webhook.secret
         try:
-            ring = await asyncio.to_thread(self._keys.ring_for, webhook.secret)
-            secret = encode_secret(ring.open(webhook.secret, _encryption_context(webhook.id)))
+            ring = self._keys.find_loaded(sealed) or await asyncio.to_thread(self._keys.ring_for, sealed)
+            secret = encode_secret(ring.open(sealed, _encryption_context(webhook.id)))
         # This can happen after a restore without the key file. Report it as a failed delivery.
         except ConfigError as error:
             failure = DeliveryView(

@@ -2,7 +2,7 @@
 
 A pass only starts delivery tasks and collects finished ones, so a receiver that hangs does not delay the others. The
 cursor advances after the acknowledgement. If the process is killed in between, the message is sent again with the same
-id.
+id. Each message has its own commit, because a crash would otherwise repeat several, and so break their order.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import asyncio
 import msgspec
 
 from blixard.core.services.automation.webhooks import WebhookService
+from blixard.core.services.changes import ChangeNotifier
 from blixard.core.storage.repositories.events import EventRepository
 from blixard.core.storage.repositories.webhooks import StoredWebhook, WebhookRepository
 from blixard.domain.clock import Clock
@@ -44,12 +45,14 @@ class WebhookSender:
         webhooks: WebhookRepository,
         service: WebhookService,
         events: EventRepository,
+        changes: ChangeNotifier,
         clock: Clock,
         config: WebhookSenderConfig,
     ) -> None:
         self._webhooks = webhooks
         self._service = service
         self._events = events
+        self._changes = changes
         self._clock = clock
         self._config = config
         self._tasks: dict[str, asyncio.Task[int]] = {}
@@ -120,7 +123,7 @@ class WebhookSender:
                 delivered, cursor = delivered + 1, event.seq
                 webhook = msgspec.structs.replace(webhook, attempt=0, failing_since=None)
             if page.position > cursor and not await self._webhooks.advance(
-                webhook, cursor, page.position, delivered=0, now=self._clock.now()
+                webhook, cursor, page.position, None, now=self._clock.now()
             ):
                 return delivered
             cursor = page.position
@@ -129,12 +132,14 @@ class WebhookSender:
     async def _deliver(self, webhook: StoredWebhook, cursor: int, event: StreamEvent) -> bool:
         """Send one event and record the result. Return whether to continue with the next."""
         delivery, retry_after = await self._service.send_event(webhook, event)
-        if not delivery.is_good and await self._postpone_without_key(webhook):
+        if delivery.is_good:
+            is_current = await self._webhooks.advance(webhook, cursor, event.seq, delivery, now=self._clock.now())
+            self._changes.wake_later()  # The write is silent, so that idle workers do not look for jobs each time.
+            return is_current
+        if await self._postpone_without_key(webhook):
             return False
         await self._webhooks.record_delivery(webhook.id, delivery)
         now = self._clock.now()
-        if delivery.is_good:
-            return await self._webhooks.advance(webhook, cursor, event.seq, delivered=1, now=now)
         since = webhook.failing_since if webhook.failing_since is not None else now
         is_dead = delivery.status == GONE or now - since >= GIVE_UP_SECONDS * 1e6
         await self._webhooks.record_failure(

@@ -6,7 +6,7 @@ import datetime as dt
 
 import msgspec
 
-from blixard.core.storage.database import Params, Row
+from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_optional_text, as_text, encode
 from blixard.core.storage.statements import Repository
 from blixard.domain.event import EventType
@@ -125,16 +125,24 @@ class WebhookRepository(Repository):
         params: Params = {"namespace": namespace, "name": name, "now": now}
         return bool(await self._database.write(self._sql["resume_webhook"], params))
 
-    async def advance(self, webhook: StoredWebhook, cursor: int, position: int, *, delivered: int, now: int) -> bool:
-        """Advance the webhook's cursor. Return False if another process has moved it."""
+    async def advance(
+        self, webhook: StoredWebhook, cursor: int, position: int, delivery: DeliveryView | None, *, now: int
+    ) -> bool:
+        """Advance the webhook's cursor, and record the successful ``delivery`` in the same commit.
+
+        Return False if another process has moved the cursor.
+        """
         params: Params = {
             "id": webhook.id,
             "cursor": cursor,
             "position": position,
-            "delivered": delivered,
+            "delivered": int(delivery is not None),
             "now": now,
         }
-        return bool(await self._database.write(self._sql["advance_webhook"], params))
+        writes = [(self._sql["advance_webhook"], params)]
+        if delivery is not None:
+            writes.append(self._build_delivery_write(webhook.id, delivery))
+        return bool((await self._database.transaction(writes))[0])
 
     async def record_failure(
         self, webhook: StoredWebhook, cursor: int, *, next_at: int, problem: str, is_dead: bool, now: int
@@ -155,6 +163,9 @@ class WebhookRepository(Repository):
         )
 
     async def record_delivery(self, webhook: str, delivery: DeliveryView) -> None:
+        await self._database.write(*self._build_delivery_write(webhook, delivery))
+
+    def _build_delivery_write(self, webhook: str, delivery: DeliveryView) -> tuple[Statement, Params]:
         params: Params = {
             "webhook": webhook,
             "message": delivery.message,
@@ -164,7 +175,7 @@ class WebhookRepository(Repository):
             "error": delivery.error,
             "seconds": delivery.seconds,
         }
-        await self._database.write(self._sql["add_delivery"], params)
+        return self._sql["add_delivery"], params
 
     async def deliveries(self, webhook: str, limit: int) -> list[DeliveryView]:
         rows = await self._database.read(self._sql["list_deliveries"], {"webhook": webhook, "limit": limit})

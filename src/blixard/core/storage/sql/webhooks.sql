@@ -38,6 +38,8 @@ DELETE FROM webhooks WHERE namespace = :namespace AND name = :name RETURNING id;
 
 -- name: advance_webhook
 -- Events up to :position were acknowledged, or do not concern the webhook.
+-- quick
+-- silent
 UPDATE webhooks SET
     cursor = :position, attempt = 0, next_at = 0, failing_since = NULL, problem = NULL, delivered = delivered + :delivered, updated_at = :now
 WHERE id = :id AND cursor = :cursor AND state = 'active'
@@ -59,6 +61,8 @@ RETURNING id;
 
 -- name: add_delivery
 -- Store a delivery; a trigger keeps the newest hundred of each webhook.
+-- quick
+-- silent
 INSERT INTO webhook_deliveries (webhook, message, attempt, at, status, error, seconds)
 SELECT :webhook, :message, :attempt, :at, :status, :error, :seconds WHERE EXISTS (SELECT 1 FROM webhooks WHERE id = :webhook)
 RETURNING seq;

@@ -189,3 +189,17 @@ def test_cut_columns_share_the_room() -> None:
 def test_json_omits_an_unset_field(capsys):
     print_json(BackfillReply(ids=[], created=0))
     assert capsys.readouterr().out == '{"ids":[],"created":0}\n'
+
+
+def test_json_output_resolves_no_annotations(monkeypatch, capfd):
+    class Row(msgspec.Struct, rename="camel", omit_defaults=True, tag="row"):
+        job_id: int
+        note: str | None = None
+        missing: int | msgspec.UnsetType = msgspec.UNSET
+
+    resolved = []
+    find_fields = msgspec.structs.fields
+    monkeypatch.setattr(msgspec.structs, "fields", lambda value: resolved.append(value) or find_fields(value))
+    print_json([Row(1), Row(2)])
+    assert msgspec.json.decode(capfd.readouterr().out) == [{"type": "row", "jobId": n, "note": None} for n in (1, 2)]
+    assert resolved == []

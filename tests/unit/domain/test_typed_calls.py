@@ -408,3 +408,13 @@ def test_collections_of_the_standard_library_keep_their_class() -> None:
         (typing.Optional[Box], Box(1)),  # noqa: UP045 - as programs write it, too
     ):
         assert alike(carried(annotation, value), value)
+
+
+def test_plain_values_are_written_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    codec = inline(function_of(list[dict[str, int | None]]))
+    annotation = codec.result.get_annotation()
+    passes = []
+    write = annotation.write
+    monkeypatch.setattr(annotation, "write", lambda value: passes.append(value) or write(value))
+    assert codec.result.write([{"a": 1, "b": None}]) == b'[{"a":1,"b":null}]'
+    assert len(passes) == 1

@@ -57,9 +57,9 @@ def _find_hidden(file: Path, own: Path, spec: JobSpec) -> tuple[str, str] | None
     source = file.read_bytes()
     if not _SEARCHES.search(source) or len(source) > MAX_SOURCE_BYTES:
         return None
-    from blixard.execution.bundling.listings import find_patterns, limit_depth, parse_job_code
+    from blixard.execution.bundling.listings import find_job_patterns, limit_depth
 
-    patterns = find_patterns(parse_job_code(file, spec), file)
+    patterns = find_job_patterns(file, spec, file)
     for pattern in sorted(filterfalse(os.path.isabs, patterns), key=lambda pattern: pattern.endswith("*")):
         for example in (name for each in limit_depth(pattern) for name in glob.iglob(each)):  # noqa: PTH207 -- it is a pattern
             if example != own.name:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from blixard.platforms import IS_WINDOWS
@@ -15,14 +15,12 @@ _IDENTITY_CALLS = {"str", "fspath", "abspath", "realpath", "normpath", "resolve"
 """Functions and methods that return an equivalent path."""
 
 
-def find_added_paths(tree: ast.Module, file: Path) -> list[Path]:
-    """Return the directories passed to ``sys.path.insert``, ``append`` or ``extend``.
+def find_added_paths(nodes: Iterable[ast.AST], file: Path, names: Mapping[str, ast.expr]) -> list[Path]:
+    """Return the paths that these nodes pass to ``sys.path.insert``, ``append`` or ``extend``.
 
     Only expressions built from ``__file__`` and literals are recognized.
     """
-    names = assigned_names(tree)
-    found = [evaluate_path(node, file, names) for node in _iter_path_additions(tree)]
-    return [path.resolve() for path in found if path is not None and _can_bundle(path)]
+    return list(filter(None, (evaluate_path(node, file, names) for node in _iter_path_additions(nodes))))
 
 
 def assigned_names(tree: ast.Module) -> dict[str, ast.expr]:
@@ -36,13 +34,13 @@ def assigned_names(tree: ast.Module) -> dict[str, ast.expr]:
     }
 
 
-def _can_bundle(path: Path) -> bool:
+def can_bundle(path: Path) -> bool:
     """Return whether modules in this directory can be bundled. Like Python, skip unsearchable directories."""
     return path.name not in _INSTALLED and os.access(path, os.X_OK, effective_ids=not IS_WINDOWS) and path.is_dir()
 
 
-def _iter_path_additions(tree: ast.Module) -> Iterator[ast.expr]:
-    for node in ast.walk(tree):
+def _iter_path_additions(nodes: Iterable[ast.AST]) -> Iterator[ast.expr]:
+    for node in nodes:
         match node:
             case ast.Call(
                 func=ast.Attribute(

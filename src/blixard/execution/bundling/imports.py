@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import ast
 import functools
+import hashlib
 import importlib.machinery
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
 
 from blixard.domain.rules.limits import MAX_BUNDLE_BYTES
 from blixard.errors import InvalidRequest
-from blixard.execution.bundling.added_paths import find_added_paths
+from blixard.execution.bundling.added_paths import assigned_names, can_bundle, find_added_paths
+from blixard.execution.bundling.archive import MAX_BUNDLE_FILES
 from blixard.execution.bundling.listings import find_patterns
+from blixard.execution.bundling.syntax import find_calls_and_imports
 
 _SUFFIXES = (*importlib.machinery.EXTENSION_SUFFIXES, *importlib.machinery.SOURCE_SUFFIXES)
 _OWN_PACKAGE = "blixard"
@@ -35,57 +38,84 @@ class Import(msgspec.Struct, frozen=True):
     level: int = 0
 
 
+class _Scan(msgspec.Struct, frozen=True, kw_only=True):
+    """What a module's source says about the files that it needs."""
+
+    imports: tuple[Import, ...] = ()
+    has_computed_import: bool = False
+    exported_names: tuple[str, ...] = ()
+    added_paths: tuple[Path, ...] = ()
+    patterns: tuple[str, ...] = ()
+
+
+_scans: dict[tuple[Path, bytes], _Scan] = {}
+"""The scans by the file's path and the digest of its source, so that an edit parses only the edited file."""
+
+
 def find_files(
     root: Path,
-    entry: Path,
-    missed: set[Path] | None = None,
+    entries: Collection[Path],
+    watched: set[Path] | None = None,
     find_roots: Callable[[str], list[Path]] = lambda _: [],
     listed: list[tuple[Path, str]] | None = None,
 ) -> list[Found]:
-    """Return ``entry`` and all files that it transitively imports, sorted, without executing any of them.
+    """Return ``entries`` and all files that they transitively import, sorted, without executing any of them.
 
-    ``root`` and ``entry`` must be resolved paths. Every import statement counts, including those in branches and
+    ``root`` and ``entries`` must be resolved paths. Every import statement counts, including those in branches and
     functions, as do ``import_module`` and ``__import__`` calls with a literal name. If a file computes or enumerates
     module names, all modules of its own package and of the packages it imports are included.
 
     ``find_roots`` returns the import roots of a module outside ``root``: none if the worker's environment provides it.
-    ``missed`` collects the paths where missing modules would be found if they were created, and ``listed`` collects the
-    glob patterns that the files use.
+    ``watched`` collects the paths that change if a module is created where the search has looked, and ``listed``
+    collects the glob patterns that the files use.
 
-    Raises ``InvalidRequest`` if ``entry`` is not valid Python or a symlink points outside ``root``.
+    Raises ``InvalidRequest`` if an entry is not valid Python or a symlink points outside ``root``.
     """
-    search = _Search(root, set() if missed is None else missed, find_roots)
-    search.add(entry, root)
-    for directory in entry.parents:
-        if directory == root:
-            break
-        search.add_package(directory, root)
+    search = _Search(root, set() if watched is None else watched, find_roots)
+    for entry in entries:
+        search.add(entry, root)
+        search.add_roots(_scan(entry).added_paths)
+        for directory in entry.parents:
+            if directory == root:
+                break
+            search.add_package(directory, root)
     while search.waiting:
         path, base = search.waiting.pop()
-        tree = _parse_or_empty(path, is_entry=path == entry)
-        search.added += find_added_paths(tree, path)
+        scan = _scan_or_empty(path)
+        search.add_roots(scan.added_paths)
         if listed is not None:
-            listed += [(path, pattern) for pattern in find_patterns(tree, path)]
-        packages = [
-            found
-            for node in ast.walk(tree)
-            for item in _find_imports(node)
-            for found in search.follow(path, base, item)
-        ]
-        if any(map(_has_computed_import, ast.walk(tree))):
+            listed += [(path, pattern) for pattern in scan.patterns]
+        packages = [found for item in scan.imports for found in search.follow(path, base, item)]
+        if scan.has_computed_import:
             search.add_modules({*packages, *([(path.parent, base)] if path.parent != base else [])})
     return sorted(search.found)
 
 
+def list_module_paths(directories: Iterable[Path], name: str) -> Iterator[Path]:
+    """Yield the paths that a top-level package or source module would have in these directories."""
+    return (directory / f"{name}{suffix}" for directory in directories for suffix in ("", ".py"))
+
+
 class _Search:
-    def __init__(self, root: Path, missed: set[Path], find_roots: Callable[[str], list[Path]]) -> None:
+    def __init__(self, root: Path, watched: set[Path], find_roots: Callable[[str], list[Path]]) -> None:
         self.root = root
-        self.missed = missed
+        self.watched = watched
         self.find_roots = functools.cache(find_roots)
         self.added: list[Path] = []
         """Directories that the found files add to ``sys.path``."""
         self.found: set[Found] = set()
         self.waiting: list[Found] = []
+        # Most imports of a project repeat an earlier one.
+        self._import_roots = functools.cache(self._find_import_roots)
+        self._step = functools.cache(self._take_step)
+
+    def add_roots(self, paths: Iterable[Path]) -> None:
+        for path in paths:
+            if not can_bundle(path):
+                self.watched.add(path.absolute())
+            elif path.resolve() not in self.added:
+                self.added.append(path.resolve())
+                self._import_roots.cache_clear()
 
     def add(self, path: Path, root: Path) -> None:
         if (path, root) in self.found:
@@ -100,7 +130,7 @@ class _Search:
         """Add all modules of these packages, skipping packages larger than ``MAX_COMPUTED_BYTES``."""
         for directory, root in packages:
             files = [path for path in directory.rglob("*.py") if _is_module(path.relative_to(directory))]
-            self.missed |= {directory, *(path.parent for path in files)}
+            self.watched |= {directory, *(path.parent for path in files)}
             if sum(path.stat().st_size for path in files) <= MAX_COMPUTED_BYTES:
                 for path in files:
                     if path.resolve().is_relative_to(root):
@@ -117,49 +147,55 @@ class _Search:
         module = self._walk(base, item.module.split(".") if item.module else [], root)
         if module is None:
             top = item.module.partition(".")[0]
-            self._record_miss(base, top)
             return [(base / top, root)] if top.isidentifier() and (base / top).is_dir() else []
-        names = _exported_names(module / "__init__.py") if "*" in item.names else item.names
+        names = item.names
+        if "*" in names and (module / "__init__.py").is_file():
+            names = _scan_or_empty(module / "__init__.py").exported_names
         packages = [module, *(self._walk(module, [name], root) for name in names)]
         return [(package, root) for package in packages if package not in {None, root}]
 
-    def _import_roots(self, name: str) -> list[Path]:
+    def _find_import_roots(self, name: str) -> list[Path]:
         """Return the import root of a top-level module, or all roots of a namespace package. Blixard has none."""
         if name == _OWN_PACKAGE:
             return []
         if name in sys.stdlib_module_names:
             return [self.root]
+        self.watched.update(list_module_paths([self.root, *self.added], name))
         if holder := next((root for root in (self.root, *self.added) if _has_module(root, name)), None):
             return [holder]
         others = self.find_roots(name)
         return [root for root in others if _has_module(root, name)][:1] or others or [self.root]
 
-    def _record_miss(self, directory: Path, name: str) -> None:
-        if not name.isidentifier() or name in sys.stdlib_module_names:
-            return
-        location = directory / name
-        if not location.is_dir() and _module_file(directory, name) is None:
-            self.missed |= {location, location.with_name(f"{name}.py")}
-
     def _walk(self, directory: Path, parts: list[str], root: Path) -> Path | None:
         """Add the module ``parts`` and its parent packages. Return its directory if it is a package, else None."""
         self.add_package(directory, root)
         for part in parts:
-            if not part.isidentifier():
-                return None
-            package = directory / part
-            if not (package / "__init__.py").is_file() and (module := _module_file(directory, part)):
-                self.add(module, root)
-                return None
-            if not package.is_dir():
+            if (package := self._step(directory, part, root)) is None:
                 return None
             directory = package
-            self.add_package(directory, root)
         return directory
 
+    def _take_step(self, directory: Path, name: str, root: Path) -> Path | None:
+        """Add the module ``name`` of a directory. Return its directory if it is a package, else None."""
+        if not name.isidentifier():
+            return None
+        if directory == root and name not in sys.stdlib_module_names:
+            self.watched.update(list_module_paths([root], name))
+        package = directory / name
+        if not (package / "__init__.py").is_file() and (module := _module_file(directory, name)):
+            self.add(module, root)
+            return None
+        if not package.is_dir():
+            return None
+        self.add_package(package, root)
+        return package
+
     def add_package(self, directory: Path, root: Path) -> None:
-        if directory != root and (directory / "__init__.py").is_file():
-            self.add(directory / "__init__.py", root)
+        # A root is watched only by the names of modules, because programs write other files there.
+        if directory != root:
+            self.watched.add(directory)
+            if (directory / "__init__.py").is_file():
+                self.add(directory / "__init__.py", root)
 
 
 def _resolve_import_base(root: Path, importer: Path, level: int) -> Path | None:
@@ -188,8 +224,12 @@ def check_inside(root: Path, path: Path) -> None:
 
 def parse(path: Path) -> ast.Module:
     """Parse a source file. Raises ``InvalidRequest`` with the file and line on a syntax error."""
+    return _parse_source(path, path.read_bytes())
+
+
+def _parse_source(path: Path, source: bytes) -> ast.Module:
     try:
-        return ast.parse(path.read_bytes(), filename=str(path))
+        return ast.parse(source, filename=str(path))
     except SyntaxError as error:
         location = f"{path}, line {error.lineno}" if error.lineno else str(path)
         is_text = error.lineno and not error.msg.startswith(_NOT_UTF8)
@@ -199,14 +239,30 @@ def parse(path: Path) -> ast.Module:
         raise InvalidRequest(f"{path}: {error}", field="file", hint="save the file as UTF-8") from error
 
 
-def _parse_or_empty(path: Path, *, is_entry: bool) -> ast.Module:
+def _scan(path: Path) -> _Scan:
+    """Return what a module needs, or raise the errors of ``parse``."""
+    source = path.read_bytes()
+    key = path, hashlib.sha256(source).digest()
+    if (scan := _scans.get(key)) is None:
+        tree = _parse_source(path, source)
+        nodes, names = find_calls_and_imports(tree), assigned_names(tree)
+        if len(_scans) >= 2 * MAX_BUNDLE_FILES:
+            _scans.clear()
+        scan = _scans[key] = _Scan(
+            imports=tuple(dict.fromkeys(item for node in nodes for item in _find_imports(node))),
+            has_computed_import=any(map(_has_computed_import, nodes)),
+            exported_names=_find_exported_names(tree),
+            added_paths=tuple(find_added_paths(nodes, path, names)),
+            patterns=tuple(find_patterns(nodes, path, names)),
+        )
+    return scan
+
+
+def _scan_or_empty(path: Path) -> _Scan:
     try:
-        return parse(path)
-    except InvalidRequest:
-        # A broken file may be imported only in a branch that never runs.
-        if is_entry:
-            raise
-        return ast.Module(body=[], type_ignores=[])
+        return _scan(path)
+    except InvalidRequest:  # A broken file may be imported only in a branch that never runs.
+        return _Scan()
 
 
 def _find_imports(node: ast.AST) -> Iterator[Import]:
@@ -253,15 +309,9 @@ def _is_module(path: Path) -> bool:
     return all(part.isidentifier() and part != "__pycache__" for part in path.with_suffix("").parts)
 
 
-def _exported_names(package: Path) -> tuple[str, ...]:
+def _find_exported_names(tree: ast.Module) -> tuple[str, ...]:
     """Return the names in a literal ``__all__``, since a star import loads any that are submodules."""
-    if not package.is_file():
-        return ()
-    try:
-        body = parse(package).body
-    except InvalidRequest:
-        return ()
-    for node in body:
+    for node in tree.body:
         match node:
             case ast.Assign(targets=[ast.Name(id="__all__")], value=ast.List(elts=items) | ast.Tuple(elts=items)):
                 return tuple(item.value for item in items if isinstance(item, ast.Constant) and type(item.value) is str)

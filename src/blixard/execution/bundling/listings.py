@@ -14,13 +14,13 @@ from blixard.domain.rules.decorators import FunctionNode
 from blixard.domain.spec import JobSpec
 from blixard.execution.bundling.added_paths import assigned_names, evaluate_path
 from blixard.execution.bundling.archive import Bundle
+from blixard.execution.bundling.syntax import find_calls_and_imports
 from blixard.job.naming import is_main_guard
 
 
-def find_patterns(tree: ast.Module, file: Path) -> Iterator[str]:
+def find_patterns(nodes: Iterable[ast.AST], file: Path, names: Mapping[str, ast.expr]) -> Iterator[str]:
     """Yield a pattern for each glob or directory listing whose path can be evaluated statically."""
-    names = assigned_names(tree)
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Call) and (pattern := _listing_pattern(node, file, names)) is not None:
             yield os.path.normpath(pattern)
 
@@ -28,7 +28,7 @@ def find_patterns(tree: ast.Module, file: Path) -> Iterator[str]:
 def _listing_pattern(call: ast.Call, file: Path, names: Mapping[str, ast.expr]) -> Path | None:
     name = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     owner = call.func.value if isinstance(call.func, ast.Attribute) else None
-    start = None if owner is None else evaluate_path(owner, file, names)
+    start = evaluate_path(owner, file, names) if owner and name in {"glob", "rglob", "iterdir"} else None
     match name, call.args:
         case "glob" | "rglob", [ast.Constant(value=str(argument)), *_] if start is not None:
             return start / ("**" if name == "rglob" else "") / argument
@@ -49,7 +49,13 @@ def limit_depth(pattern: str) -> tuple[str, ...]:
     return (pattern.replace("**/", ""), pattern.replace("**/", "*/")) if "**" in pattern else (pattern,)
 
 
-def parse_job_code(file: Path, spec: JobSpec) -> ast.Module:
+def find_job_patterns(file: Path, spec: JobSpec, location: Path) -> Iterator[str]:
+    """Yield the patterns in the code that a job runs, with ``location`` as its ``__file__``."""
+    tree = _parse_job_code(file, spec)
+    return find_patterns(find_calls_and_imports(tree), location, assigned_names(tree))
+
+
+def _parse_job_code(file: Path, spec: JobSpec) -> ast.Module:
     """Parse a module. For a function job, omit the main block and the functions that only this block uses."""
     tree = ast.parse(file.read_bytes())
     guards = [node for node in tree.body if isinstance(node, ast.If) and is_main_guard(node.test)]
@@ -79,7 +85,7 @@ def describe_unbundled_file(bundle: Bundle, spec: JobSpec) -> str | None:
     """Return a warning about the first file under the bundle's root that the job searches for but cannot see."""
     for file in bundle.searching:
         # A prefix marks the paths that derive from ``__file__``. They lead into the job's copy, whatever is granted.
-        for marked in find_patterns(parse_job_code(file, spec), Path(f"{os.devnull}{file}")):
+        for marked in find_job_patterns(file, spec, Path(f"{os.devnull}{file}")):
             pattern = marked.removeprefix(os.devnull)
             if not Path(pattern).is_relative_to(bundle.root):
                 continue

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import functools
 import importlib
 import json
@@ -20,7 +19,7 @@ from blixard.domain.payload import ELSEWHERE
 from blixard.domain.rules.limits import MAX_BUNDLE_BYTES
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.execution.bundling import bundler
-from blixard.execution.bundling.added_paths import find_added_paths
+from blixard.execution.bundling.added_paths import can_bundle
 from blixard.execution.bundling.archive import unpack
 from blixard.execution.bundling.bundler import Bundler
 
@@ -240,7 +239,6 @@ import json, math, sys, tempfile, threading
 from pathlib import Path
 import helper
 from blixard.execution.bundling.bundler import Bundler
-from blixard.execution.bundling.added_paths import find_added_paths
 from blixard.execution.bundling.archive import unpack
 lock, factor = threading.Lock(), 3
 def scale(x): return factor * math.floor(x)
@@ -368,7 +366,7 @@ def test_an_unchanged_file_is_not_read_again_and_a_changed_one_is(
 ) -> None:
     made: list[tuple[str, ...]] = []
     real = bundler._read_bundle
-    monkeypatch.setattr(bundler, "_read_bundle", lambda root, files: made.append(files) or real(root, files))  # type: ignore[func-returns-value]  # append is wanted for its effect
+    monkeypatch.setattr(bundler, "_read_bundle", lambda *args: made.append(args) or real(*args))  # type: ignore[func-returns-value]  # append is wanted for its effect
     mine = Bundler()
     first = mine.bundle_script(project / "facts.py")
     assert mine.bundle_script(project / "facts.py").bundle is first.bundle
@@ -458,13 +456,12 @@ def test_installed_packages_stay_where_they_are_also_if_a_file_adds_their_direct
 
 def test_directories_that_are_closed_to_us_are_passed_over(tmp_path: Path) -> None:
     (tmp_path / "inner").mkdir()
-    tree = ast.parse(f"sys.path.extend([{str(tmp_path)!r}, {str(tmp_path / 'inner')!r}])")
     tmp_path.chmod(0o000)
     was_root = os.geteuid() == 0
     if was_root:
         os.seteuid(65534)
     try:
-        assert find_added_paths(tree, Path("main.py")) == []
+        assert not any(map(can_bundle, [tmp_path, tmp_path / "inner"]))
     finally:
         if was_root:
             os.seteuid(0)

@@ -19,7 +19,7 @@ def _write(root: Path, files: dict[str, str]) -> Path:
 
 
 def _found(root: Path, entry: str) -> list[str]:
-    return [path.relative_to(root).as_posix() for path, _ in find_files(root, root / entry)]
+    return [path.relative_to(root).as_posix() for path, _ in find_files(root, [root / entry])]
 
 
 PACKAGE = {

@@ -23,6 +23,7 @@ import psutil
 from benches import (
     agent_runs,
     celery_apps,
+    development,
     images,
     inference,
     large_output,
@@ -71,6 +72,7 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "live-jobs": live_jobs.measure_live_jobs,
     "agents": agent_runs.measure_agents,
     "sequences": sequences.measure_sequences,
+    "development": development.measure_development,
     "startup": server.measure_startup,
     "memory": server.measure_memory,
     "sandbox-memory": server.measure_sandbox_memory,

@@ -9,6 +9,7 @@ import sys
 import threading
 from pathlib import Path
 
+import apsw
 import pytest
 
 import blixard
@@ -16,6 +17,7 @@ from blixard import Executor, JobCancelled, JobFailed, JobState, RetryPolicy, Sh
 from blixard.domain.rules.limits import MAX_INLINE_ARGUMENTS_BYTES, MAX_INLINE_RESULT_BYTES
 from blixard.errors import InvalidRequest, ServerUnreachable
 from blixard.testing import FakeClock, fake_job, inline, submitted
+from blixard.testing.storage import RecycledDatabase
 from tests.unit.testing import shop
 from tests.waiting import PATIENCE
 
@@ -372,3 +374,24 @@ def test_inline_without_an_app_covers_all(tmp_path):
     assert not (tmp_path / "data").exists()
     assert not before.connection.is_in_process
     assert not during.connection.is_in_process
+
+
+def test_a_later_block_starts_empty_and_compiles_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_block() -> None:
+        with inline(shop.app):
+            assert shop.app.client.jobs().jobs == []
+            assert shop.send.submit("a@b").result() == "hello to a@b"
+
+    def authorize(action: int, *_: object) -> int:  # SQLite calls it while it compiles a statement.
+        actions.append(action)
+        return apsw.SQLITE_OK
+
+    actions: list[int] = []
+    monkeypatch.setattr(RecycledDatabase, "_idle", [])
+    monkeypatch.setattr(apsw, "connection_hooks", [lambda connection: connection.set_authorizer(authorize)])
+    run_block()
+    assert apsw.SQLITE_INSERT in actions
+    actions.clear()
+    for _ in range(3):
+        run_block()
+    assert apsw.SQLITE_INSERT not in actions

@@ -13,6 +13,7 @@ from benches.queues import start_postgres
 from benches.results import Figures, format_table
 
 STEPS = 2_000
+ROWS = 200_000
 
 
 def read_cpu_seconds() -> float:
@@ -22,19 +23,23 @@ def read_cpu_seconds() -> float:
 
 
 def time_steps(bench: Bench, venv: Path, program: str, env: dict[str, str]) -> Figures:
-    """Return the time and CPU time per step, after subtracting those of a workflow without steps."""
+    """Return the time and CPU time per step, after subtracting those of a workflow without steps.
 
-    def run(count: int) -> Figures:
+    Also time a workflow whose one step has a large result.
+    """
+
+    def run(count: int, workflow: str = "total") -> Figures:
         before = read_cpu_seconds()
-        output, _ = bench.run([venv / "bin/python", program, str(count)], env, cwd=bench.directory / "peers")
+        output, _ = bench.run([venv / "bin/python", program, workflow, str(count)], env, cwd=bench.directory / "peers")
         seconds, result = output.split()[-2:]
-        check(int(result), count * (count - 1))
+        check(int(result), count * (count - 1) if workflow == "total" else count)
         return {"ms": 1_000 * float(seconds), "CPU ms": 1_000 * (read_cpu_seconds() - before)}
 
     count = bench.size(STEPS, 20)
     run(1)  # This waits for the worker, or creates the tables.
     empty = run(0)
-    return {figure: (value - empty[figure]) / count for figure, value in run(count).items()}
+    per_step = {figure: (value - empty[figure]) / count for figure, value in run(count).items()}
+    return {**per_step, "large ms": run(bench.size(ROWS, 20), "load")["ms"]}
 
 
 def measure_blixard(bench: Bench) -> Figures:
@@ -55,9 +60,13 @@ def measure_dbos(bench: Bench) -> Figures:
 def measure_steps(bench: Bench) -> str:
     cases = {"Blixard": functools.partial(measure_blixard, bench), "DBOS": functools.partial(measure_dbos, bench)}
     results = bench.measure(cases, turns=3, seconds=90)
-    rows = {"Time": "ms", "CPU time of all processes": "CPU ms"}
+    rows = {
+        f"One of {STEPS:,} steps": "ms",
+        "Its CPU time in all processes": "CPU ms",
+        f"A step that returns {ROWS:,} rows": "large ms",
+    }
     return format_table(
-        [f"One of {STEPS:,} steps", "Blixard, installed app", "DBOS on PostgreSQL", "Ratio"],
+        ["", "Blixard, installed app", "DBOS on PostgreSQL", "Ratio"],
         *(
             [title, *(results.value(name, figure, "ms") for name in cases), results.ratio("Blixard", "DBOS", figure)]
             for title, figure in rows.items()

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 
 import msgspec
 import pytest
@@ -33,3 +34,14 @@ def test_the_depth_is_that_of_the_value_whatever_its_texts_hold(monkeypatch: pyt
         for most in (depth - 1, depth):
             monkeypatch.setattr(json_depth, "MAX_JSON_DEPTH", most)
             assert is_too_deep(text) == (depth > most)
+
+
+def test_checking_many_rows_allocates_nothing_for_each_of_their_strings() -> None:
+    text = msgspec.json.encode([{"id": index, "item": f"item {index}", "tags": ["a", "b"]} for index in range(20_000)])
+    tracemalloc.start()
+    try:
+        assert not is_too_deep(text)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 2 * len(text)

@@ -11,8 +11,8 @@ from blixard.domain.rules.limits import MAX_JSON_DEPTH
 from blixard.errors import LimitExceeded
 
 _SHORTEST = 2 * MAX_JSON_DEPTH
-_STRING = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"')
-_NO_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
+_STRING = re.compile(rb'"[^"]*"')
+_NOT_STRUCTURE = bytes(set(range(256)) - set(b'[]{}"'))
 _STEPS = [(byte in b"[{") - (byte in b"]}") for byte in range(256)]
 
 
@@ -21,9 +21,11 @@ def is_too_deep(text: bytes | msgspec.Raw) -> bool:
     if len(text) <= _SHORTEST:
         return False
     text = bytes(text)
-    if text.count(b"[") + text.count(b"{") <= MAX_JSON_DEPTH:
-        return False
-    brackets = _STRING.sub(b"", text).translate(None, _NO_BRACKETS)
+    if b"\\" in text:  # Escaped backslashes go first, because one may precede a closing quote.
+        text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Few strings contain brackets. Dropping adjacent quotes removes all others without a match for each.
+    structure = text.translate(None, _NOT_STRUCTURE).replace(b'""', b"")
+    brackets = _STRING.sub(b"", structure)
     return max(itertools.accumulate(map(_STEPS.__getitem__, brackets)), default=0) > MAX_JSON_DEPTH
 
 

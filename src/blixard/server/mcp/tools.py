@@ -277,10 +277,10 @@ class Toolset:
         full = self._prefix + check_id(name or self._project, field="sandbox")
         with self._create_lock:
             try:
-                found = Sandbox.connect(full, client=self._client)
+                view = self._client.sandboxes.get(full)
             except SandboxNotFound:
                 return self._create(full)
-            view = found.info()
+            found = Sandbox(self._client, view)
             if view.state is SandboxState.ENDED:
                 return self._create(full)
             if excess := self._excess_permissions(view.grants, view.secrets):

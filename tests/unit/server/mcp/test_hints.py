@@ -69,3 +69,10 @@ def test_missing_certificates_mean_no_network():
     client.sandboxes.get.return_value = Mock(grants=Grants(), secrets=())
     output = "OSError: Could not find a suitable TLS CA certificate bundle"
     assert "--allow-host pip" in make_tools(client)._explain_network("box_1", output)
+
+
+def test_a_call_looks_its_sandbox_up_once():
+    client = Mock()
+    client.sandboxes.get.return_value = Mock(id="box_1", grants=Grants(), secrets=(), tags=())
+    assert make_tools(client)._sandbox(None).id == "box_1"
+    assert client.sandboxes.get.call_count == 1

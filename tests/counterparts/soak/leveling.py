@@ -3,7 +3,7 @@
 import statistics
 
 TOLERANCES = {
-    "memory MiB": (4, 0.05),
+    "memory MiB": (6, 0.05),  # A node's heap spreads by about 4 MiB before it levels off.
     "descriptors": (8, 0.2),  # Connections move between nodes.
     "threads": (4, 0),
     "processes": (4, 0.1),

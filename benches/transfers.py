@@ -1,4 +1,4 @@
-"""Checkpoints, a download and an input of many files, beside hashing, copying and syncing them."""
+"""Checkpoints, a download, and an input and artifacts of many files, beside hashing, copying and syncing them."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ CHECKPOINT = f"Checkpoint of {CHECKPOINT_MIB} MiB"
 SMALL_CHECKPOINT = f"Checkpoint of {SMALL_CHECKPOINT_MIB} MiB"
 DOWNLOAD = f"Download of an artifact of {CHECKPOINT_MIB} MiB"
 INPUT = f"Input of {FILES:,} files"
+ARTIFACTS = f"Storing {FILES:,} artifacts"
 BASELINE = ", copied"
 ROWS = (
     (CHECKPOINT, CHECKPOINT, "s"),
@@ -29,6 +30,8 @@ ROWS = (
     ("Restore", CHECKPOINT, "restore s"),
     (DOWNLOAD, DOWNLOAD, "s"),
     (INPUT, INPUT, "s"),
+    (ARTIFACTS, ARTIFACTS, "s"),
+    ("Downloading them", ARTIFACTS, "download s"),
 )
 """The title, case and figure of each row."""
 
@@ -81,6 +84,7 @@ def measure_transfers(bench: Bench) -> str:
         cases[CHECKPOINT + suffix] = partial(run_job, bench, venv, "checkpoint", mebibytes)
         cases[DOWNLOAD + suffix] = partial(run_job, bench, venv, "download", mebibytes)
         cases[INPUT + suffix] = partial(run_job, bench, venv, "input", small_files)
+        cases[ARTIFACTS + suffix] = partial(run_job, bench, venv, "artifacts", bench.size(FILES, 20))
     results = bench.measure(cases, turns=5, seconds=120)
     for turn in results.turns:  # The README's table shows rates.
         for name in turn.keys() & {CHECKPOINT, CHECKPOINT + BASELINE}:
@@ -88,7 +92,7 @@ def measure_transfers(bench: Bench) -> str:
 
     time_rows = []
     for title, name, figure in ROWS:
-        baseline = (INPUT if name == INPUT else CHECKPOINT) + BASELINE
+        baseline = (INPUT if name in {INPUT, ARTIFACTS} else CHECKPOINT) + BASELINE
         seconds = [results.value(case, figure, "s") for case in (name, baseline)]
         time_rows.append([title, *seconds, results.ratio(name, baseline, figure)])
     memory_rows = []

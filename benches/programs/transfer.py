@@ -1,4 +1,7 @@
-"""Run one job, and print its figures as JSON: ``transfer.py checkpoint MIB``, ``download MIB`` or ``input DIR``."""
+"""Run one job, and print its figures as JSON.
+
+``transfer.py checkpoint MIB``, ``download MIB``, ``input DIR`` or ``artifacts COUNT``.
+"""
 
 import hashlib
 import json
@@ -15,6 +18,7 @@ import blixard
 app = blixard.App("transfer")
 WEIGHTS = Path("out/weights")
 HEAD = Path("out/head")
+FILE_BYTES = 4_096
 
 
 def hash_file(path: Path) -> str:
@@ -59,14 +63,18 @@ def save_and_restore(mebibytes: int) -> dict[str, float]:
     return {"s": first, "next s": second, "restore s": started - failed, "job MiB": peak}
 
 
+def download_artifacts(job_id: str, target: str) -> float:
+    program = Path(sys.executable).with_name("blixard")
+    started = time.perf_counter()
+    subprocess.run([program, "artifacts", job_id, "--download", target], check=True, capture_output=True)
+    return time.perf_counter() - started
+
+
 def time_download(mebibytes: int) -> dict[str, float]:
     job = write_weights.submit(mebibytes)
     digest = job.result()
-    program = Path(sys.executable).with_name("blixard")
     with tempfile.TemporaryDirectory(dir="..") as target:
-        started = time.perf_counter()
-        subprocess.run([program, "artifacts", job.id, "--download", target], check=True, capture_output=True)
-        seconds = time.perf_counter() - started
+        seconds = download_artifacts(job.id, target)
         if hash_file(Path(target, WEIGHTS.name)) != digest:
             raise RuntimeError("the artifact has changed")
     return {"s": seconds}
@@ -85,10 +93,30 @@ def time_input(directory: str) -> dict[str, float]:
     return {"s": time.perf_counter() - started}
 
 
+@app.job
+def write_files(count: int) -> None:
+    for number in range(count):
+        Path("out", str(number)).write_bytes(os.urandom(FILE_BYTES))
+
+
+def time_artifacts(count: int) -> dict[str, float]:
+    started = time.perf_counter()
+    job = write_files.submit(count)
+    job.result()
+    figures = {"s": time.perf_counter() - started}
+    with tempfile.TemporaryDirectory(dir="..") as target:
+        figures["download s"] = download_artifacts(job.id, target)
+        if count_bytes(target) != count * FILE_BYTES:
+            raise RuntimeError("artifacts are missing")
+    return figures
+
+
 if __name__ == "__main__":
     kind, argument = sys.argv[1:]
     if kind == "input":
         figures = time_input(argument)
+    elif kind == "artifacts":
+        figures = time_artifacts(int(argument))
     elif kind == "download":
         figures = time_download(int(argument))
     else:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,6 +16,8 @@ import pytest
 import pytest_asyncio
 
 from blixard.client.http import HttpClient
+from blixard.client.inputs.scan import DirectoryScan
+from blixard.client.inputs.upload import upload_directory
 from blixard.core.storage.replication.http_peer import HttpPeer, peer_token
 from blixard.domain.grants import InputFile
 from blixard.domain.job import NewJob
@@ -103,16 +106,24 @@ async def test_only_nodes_may_ask_for_the_files_of_a_node(cluster: ServedCluster
                     assert answer.status == 401
 
 
-async def test_blobs_and_output_outlive_a_node_and_come_to_one_that_was_away(cluster: ServedCluster) -> None:
+async def test_blobs_and_output_outlive_a_node_and_come_to_one_that_was_away(
+    cluster: ServedCluster, tmp_path: Path
+) -> None:
     lost, *others = cluster.nodes
     content = os.urandom(2_000_000)
+    small = {hashlib.sha256(b"%d" % number).hexdigest(): b"%d" % number for number in range(40)}
+    for name, data in small.items():
+        (tmp_path / name).write_bytes(data)
     async with at(lost) as client:
+        await upload_directory(client, DirectoryScan(tmp_path, "input"), print)
         digest = await client.put_blob(content)
         ids = [await run_job(client, f"echo {number}") for number in range(JOBS)]
     await lost.kill()
     for node in others:
         async with at(node) as client:
             assert await client.get_blob(digest) == content
+            assert await client.find_missing_blobs([*small, "0" * 64]) == ["0" * 64]
+            assert [await client.get_blob(each) for each in small] == list(small.values())
             assert [await read_output(client, job_id) for job_id in ids] == [b"%d\n" % number for number in range(JOBS)]
     # What comes while it is away, it fetches by itself.
     async with at(others[0]) as client:

@@ -1,6 +1,8 @@
 """A cluster whose nodes run this release and the previous one."""
 
 import asyncio
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +21,16 @@ async def check_mixed_nodes(*, old, new):
     jobs = [await new.ask("job", order) for order in ("1", "2", "4711")]
     assert [job["state"] for job in jobs] == ["pending", "pending", "cancelled"]
     assert (await old.ask("prune", "4711"))["jobs"] == 1
+
+
+async def check_directories(nodes):
+    """Each node accepts a directory of small files, although the old ones cannot receive a batch."""
+    for node in nodes:
+        directory = Path(tempfile.mkdtemp(prefix="data", dir="."))
+        for name in ("a", "b"):
+            (directory / name).write_text(f"{directory.name}/{name}\n")
+        output = await node.call("run", "--input", directory.name, "--", "cat", f"{directory.name}/b")
+        assert output == f"{directory.name}/b\n"
 
 
 @pytest.mark.release
@@ -46,6 +58,8 @@ async def test_sandboxes_and_new_operations_during_a_rolling_upgrade(tmp_path, m
             await node.stop()
             await node.spawn(program(node.data_dir, "serve"), ready="listening on")
             await first.see(lambda view, n=number: view["nodes"][n - 1]["version"] == __version__, "cluster", "status")
+            if number == 1:  # The new node needs an old one for its majority.
+                await check_directories(nodes[:2])
             if number == 2:
                 await check_mixed_nodes(old=nodes[2], new=first)
         await first.call("function", "pause", "ship")

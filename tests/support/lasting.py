@@ -192,6 +192,9 @@ class Trials:
     def try_put_blob(self):
         return self.api("PUT", f"/blobs/{'0' * 64}", b"start", **{"Content-Length": 100})
 
+    def try_put_blobs(self):
+        return self.api("POST", "/blobs", b"start", **{"Content-Length": 100})
+
     def try_mcp_upload(self):
         return Connection(self.url, self.tls, "POST", "/mcp", self.bearer | {"Content-Length": 100}, b"{")
 

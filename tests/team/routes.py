@@ -260,7 +260,9 @@ class RouteVisit:
 
     def _content(self, route: AnyRoute, *, intrudes: bool) -> bytes:
         if route.request is bytes:
-            return f"{self.team.new_name('content')}".encode()
+            content = self.team.new_name("content").encode()
+            is_batch = route is routes.PUT_BLOBS
+            return msgspec.msgpack.encode({hashlib.sha256(content).hexdigest(): content}) if is_batch else content
         if route.example is None:
             return b""
         if route.name in AIMS:

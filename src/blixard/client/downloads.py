@@ -7,17 +7,19 @@ import contextlib
 import os
 import secrets
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
 from blixard.client.async_client import AsyncClient
 from blixard.domain.artifact import Artifact, check_artifact_name
+from blixard.domain.rules.features import Feature
 from blixard.errors import InvalidRequest
 from blixard.platforms import check_download_name
+from blixard.protocol import routes
 from blixard.protocol.transport.file_bodies import open_file
 from blixard.protocol.transport.progress import count_chunks, show_progress
-from blixard.protocol.transport.threaded import ThreadedSink
+from blixard.protocol.transport.threaded import Steps, ThreadedSink, run_steps
 from blixard.protocol.transport.transfers import transfer_all
 
 
@@ -31,10 +33,7 @@ async def download(client: AsyncClient, artifact: Artifact, target: Path) -> Non
         if await asyncio.to_thread(_is_device, target):
             await _write(client, artifact, target, "wb")
             return
-        real = await asyncio.to_thread(target.resolve)  # /dev/stdout may be a symlink to a file
-        # Use a random name, since adding a suffix to the artifact's name could exceed the length limit.
-        partial = real.with_name(f".{secrets.token_hex(8)}.part")
-        await asyncio.to_thread(real.parent.mkdir, parents=True, exist_ok=True)
+        partial, real = await asyncio.to_thread(_prepare_replacement, target)
         try:
             await _write(client, artifact, partial, "xb")
             await asyncio.to_thread(os.replace, partial, real)
@@ -46,13 +45,28 @@ async def download(client: AsyncClient, artifact: Artifact, target: Path) -> Non
 
 async def download_all(client: AsyncClient, artifacts: Sequence[Artifact], directory: Path) -> None:
     """Download artifacts concurrently to their paths under ``directory``. Raises the same errors as ``download``."""
+    # Imported lazily: the SDK only downloads single files.
+    from blixard.client.links.features import supports_feature
+    from blixard.protocol.transport.blob_batches import read_batches, split_batches
+
+    link = client._link  # noqa: SLF001 -- private only to users
+    pending = {artifact.name: artifact for artifact in artifacts}
+
+    async def download_batch(batch: Sequence[Artifact]) -> None:
+        digests = list(dict.fromkeys(artifact.digest for artifact in batch))
+        async for blobs in read_batches(digests, lambda request: link.call(routes.READ_BLOBS, request)):
+            written = await run_steps(_write_artifacts(directory, batch, blobs))
+            progress.complete([pending.pop(artifact.name).size for artifact in written])
 
     async def download_one(artifact: Artifact) -> None:
         with progress.track_file(artifact.size):
             await download(client, artifact, artifact_path(directory, artifact))
 
+    batches = [batch for batch in split_batches(pending.values(), lambda artifact: artifact.size) if len(batch) > 1]
     async with show_progress("download", f"to {directory}", [artifact.size for artifact in artifacts]) as progress:
-        await transfer_all(artifacts, download_one)
+        if batches and await supports_feature(link, Feature.BLOB_BATCHES):
+            await transfer_all(batches, download_batch)
+        await transfer_all(list(pending.values()), download_one)
     await asyncio.to_thread(check_distinct_files, (directory / artifact.name for artifact in artifacts))
 
 
@@ -69,6 +83,42 @@ def check_distinct_files(paths: Iterable[Path]) -> None:
                     field="path",
                     hint="download each of them to a path of its own, or use a case-sensitive volume",
                 )
+
+
+def _write_artifacts(directory: Path, batch: Sequence[Artifact], blobs: Mapping[str, bytes]) -> Steps[list[Artifact]]:
+    """Write and return the artifacts whose content is in ``blobs``, except to devices and pipes, which can block."""
+    written = []
+    for artifact in batch:
+        target = artifact_path(directory, artifact)
+        try:
+            if artifact.digest in blobs and not _is_device(target):
+                _replace_file(target, blobs[artifact.digest])
+                written.append(artifact)
+        except OSError as error:
+            raise write_error(target, error) from error
+        yield
+    return written
+
+
+def _replace_file(target: Path, content: bytes) -> None:
+    partial, real = _prepare_replacement(target)
+    try:
+        with partial.open("xb") as file:
+            file.write(content)
+        partial.replace(real)
+    except BaseException:
+        partial.unlink(missing_ok=True)
+        raise
+
+
+def _prepare_replacement(target: Path) -> tuple[Path, Path]:
+    """Create the directory of ``target``. Return an unused path in it, and the path to rename that to."""
+    real = target.resolve() if target.is_symlink() else target  # /dev/stdout may be a symlink to a file
+    if not real.parent.is_dir():
+        real = real.resolve()
+        real.parent.mkdir(parents=True, exist_ok=True)
+    # Use a random name, since adding a suffix to the artifact's name could exceed the length limit.
+    return real.parent / f".{secrets.token_hex(8)}.part", real
 
 
 def _is_device(path: Path) -> bool:

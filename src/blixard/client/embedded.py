@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -141,6 +141,9 @@ class DirectoryLink(Link):
 
     async def put_blob(self, content: bytes | Path) -> str:
         return await self._call_with_failover(lambda link: link.put_blob(content))
+
+    async def put_blobs(self, blobs: Mapping[str, bytes]) -> None:
+        await self._call_with_failover(lambda link: link.put_blobs(blobs))
 
     async def read_blob(self, digest: str) -> AsyncIterator[bytes]:
         link = self._current

@@ -1,4 +1,4 @@
-"""Routes for blobs. Uploads and downloads have the raw content as their body."""
+"""Routes for blobs. The upload or download of a single blob has the raw content as its body."""
 
 from __future__ import annotations
 
@@ -34,6 +34,17 @@ class BlobList(msgspec.Struct, JsonView, frozen=True, forbid_unknown_fields=True
     digests: Annotated[list[Digest], msgspec.Meta(max_length=MAX_BLOBS_PER_LOOKUP)]
 
 
+class BlobContents(msgspec.Struct, JsonView, frozen=True):
+    """The content of the first of the requested blobs. If the list is shorter than the request, ask for the rest.
+
+    An entry is null if its blob has to be downloaded on its own, because it is large or that would report an error.
+    """
+
+    contents: list[bytes | None]
+
+
+BlobsByDigest = Annotated[dict[Digest, bytes], msgspec.Meta(min_length=1, max_length=MAX_BLOBS_PER_LOOKUP)]
+"""The body of ``PUT_BLOBS``, in MessagePack."""
 MISSING_BLOBS = Route(
     name="missing_blobs",
     summary="List those of the given blobs that have to be uploaded",
@@ -57,6 +68,17 @@ PUT_BLOB = Route(
     status=201,
     audit_writes=False,
 )
+PUT_BLOBS = Route(
+    name="put_blobs",
+    summary="Upload small blobs as a MessagePack map from SHA-256 to content",
+    method="POST",
+    path="/blobs",
+    request=bytes,
+    reply=NOTHING,
+    scopes=PUT_BLOB.scopes,
+    status=201,
+    audit_writes=False,
+)
 GET_BLOB = Route(
     name="get_blob",
     summary="Download a blob by its SHA-256",
@@ -65,6 +87,19 @@ GET_BLOB = Route(
     request=NOTHING,
     reply=bytes,
     scopes=frozenset({Scope.READ, Scope.WORKER}),
+)
+READ_BLOBS = Route(
+    name="read_blobs",
+    summary="Download small blobs by their SHA-256",
+    method="POST",
+    path="/blob-contents",
+    request=BlobList,
+    reply=BlobContents,
+    served_by="blob_access.read_small",
+    scopes=GET_BLOB.scopes,
+    audit_writes=False,
+    has_msgpack=True,
+    example={"digests": ["0" * 64]},
 )
 HEAD_BLOB = Route(
     name="head_blob",

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from blixard.core.storage.files.blobs import BlobSource, BlobStore
+from blixard.domain.rules.blob_sizes import SMALL_BLOB_BYTES
 from blixard.errors import BlobNotFound, InvalidRequest, LimitExceeded
 from tests.conformance.storage.conftest import BlobStoreMaker
 
@@ -108,3 +109,21 @@ async def test_an_interrupted_put_shows_nothing(blobs: BlobStore) -> None:
 async def test_a_second_store_on_the_same_place_sees_the_same(make_blob_store: BlobStoreMaker) -> None:
     digest = await make_blob_store(LIMIT).put(b"shared")
     assert await make_blob_store(LIMIT).get(digest) == b"shared"
+
+
+async def test_a_batch_is_stored_renewed_and_read(blobs: BlobStore) -> None:
+    contents = [bytes(size) for size in (*range(40), SMALL_BLOB_BYTES)]
+    batch = {hashlib.sha256(content).hexdigest(): content for content in contents}
+    await blobs.put(contents[1])
+    large = await blobs.put(bytes(SMALL_BLOB_BYTES + 1))
+    await blobs.put_many(batch)
+    assert await digests(blobs) == {*batch, large}
+    assert await blobs.ensure_many([ABSENT, large, *batch]) == {*batch, large}
+    assert await blobs.get_small([ABSENT, large, *batch]) == [None, None, *contents]
+
+
+async def test_a_batch_with_a_wrong_digest_stores_nothing(blobs: BlobStore) -> None:
+    stored = await blobs.put(b"stored")
+    with pytest.raises(InvalidRequest, match="mismatch"):
+        await blobs.put_many({hashlib.sha256(b"right").hexdigest(): b"right", stored: b"forged"})
+    assert await digests(blobs) == {stored}

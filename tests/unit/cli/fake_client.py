@@ -22,6 +22,7 @@ from blixard.domain.identifiers.ids import new_job_id
 from blixard.domain.job import NewJob
 from blixard.domain.outcome import AttemptError, AttemptTimes, OutcomeKind
 from blixard.domain.rules.batch import batch_id, batch_job_id
+from blixard.domain.rules.features import Feature
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.errors import (
@@ -34,6 +35,7 @@ from blixard.errors import (
     SecretNotFound,
     TokenNotFound,
 )
+from blixard.protocol.blobs import READ_BLOBS, BlobContents
 from blixard.protocol.boxes import SandboxState, SandboxView
 from blixard.protocol.bulk import BulkReply, BulkRequest, NewCodeReply, NewCodeRequest, Recipe
 from blixard.protocol.cluster import ClusterView, CreateJoinTokenReply, CreateJoinTokenRequest
@@ -66,7 +68,7 @@ from blixard.protocol.jobs import (
 )
 from blixard.protocol.jobs.published import PublishedPage
 from blixard.protocol.secrets import RekeyReply, SecretView
-from blixard.protocol.system import Health
+from blixard.protocol.system import SERVER_FEATURES, Health, ServerFeatures
 from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
 from blixard.protocol.tree import JobTree
 from blixard.protocol.troubles import Trouble
@@ -120,6 +122,23 @@ class NoLink(Link):
 
     async def send(self, request: Request[R]) -> R:
         raise AssertionError(f"{request.route.name} is tested on real stores")
+
+
+class BlobLink(NoLink):
+    """Passes batches of blobs to the fake client."""
+
+    def __init__(self, client: FakeClient) -> None:
+        self._client = client
+
+    async def put_blob(self, content: bytes | Path) -> str:
+        return await self._client.put_blob(content)
+
+    async def send(self, request: Request[R]) -> R:
+        if request.route is SERVER_FEATURES:
+            return ServerFeatures(features=[Feature.BLOB_BATCHES])
+        if request.route is READ_BLOBS:
+            return BlobContents([self._client.store.blobs.get(digest) for digest in request.body.digests])
+        return await super().send(request)
 
 
 class FakeSecrets(SecretCalls):
@@ -193,7 +212,7 @@ class FakeClient(AsyncClient):
     """Runs at most ``most`` jobs, then leaves the others pending for ever, as a stopped worker would."""
 
     def __init__(self, store: FakeStore, runner: Runner | None = None, *, most: int | None = None) -> None:
-        super().__init__(NoLink())
+        super().__init__(BlobLink(self))
         self.store = store
         self.runner: Runner = runner or (lambda spec, job: Ending())
         self.left = most

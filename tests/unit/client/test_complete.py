@@ -15,6 +15,7 @@ from blixard.client.blocking import Client
 from blixard.protocol import routes
 from blixard.protocol.bulk import BulkAction, get_bulk_route
 from blixard.protocol.route import Route, Scope
+from blixard.protocol.transport import blob_transfer
 
 NOT_FOR_CLIENTS = {
     "live": "for what watches processes",
@@ -49,7 +50,8 @@ def parameters(kind: type, method: str) -> list[str]:
 
 
 def test_every_route_for_clients_is_called_by_the_client() -> None:
-    text = "\n".join(path.read_text() for path in Path(blixard.client.__file__).parent.rglob("*.py"))
+    paths = [*Path(blixard.client.__file__).parent.rglob("*.py"), Path(blob_transfer.__file__)]
+    text = "\n".join(path.read_text() for path in paths)
     called = set(re.findall(r"\broutes\.([A-Z][A-Z_]+)\b", text))
     assert routes.ROUTES  # loads them all
     assert "get_bulk_route(" in text  # It chooses the route by the action.

@@ -10,6 +10,7 @@ import pytest
 
 from blixard.client.inputs.scan import DirectoryScan
 from blixard.client.inputs.upload import upload_directory
+from blixard.client.links.link import Link
 from blixard.core.storage.files.temp_blob import check_expected
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.protocol.transport.blob_transfer import SMALL_BLOB_BYTES, BlobUploader
@@ -78,7 +79,11 @@ async def test_only_missing_files_are_uploaded_with_progress(tmp_path, monkeypat
         reports.append(text)
         has_reported.set()
 
-    class Server:
+    class Server(Link):
+        @property
+        def _link(self):
+            return self
+
         async def find_missing_blobs(self, digests):
             return [digest for digest in digests if digest != hashlib.sha256(b"known").hexdigest()]
 
@@ -111,3 +116,16 @@ async def test_a_file_is_sent_with_the_digest_of_the_manifest(tmp_path):
     with pytest.raises(InvalidRequest, match="changed during the upload"):
         await upload_directory(server, DirectoryScan(tmp_path, "input"), print)
     assert digests == [hashlib.sha256(content).hexdigest()]
+
+
+async def test_a_small_file_that_changes_after_it_was_hashed_is_refused(tmp_path):
+    write(tmp_path, "a", "b")
+
+    async def change_file(missing):
+        (tmp_path / "b").write_text("c")
+        return missing
+
+    server = SimpleNamespace(find_missing_blobs=change_file, _link=AsyncMock())
+    with pytest.raises(InvalidRequest, match="/b changed during the upload"):
+        await upload_directory(server, DirectoryScan(tmp_path, "input"), print)
+    server._link.put_blobs.assert_not_called()

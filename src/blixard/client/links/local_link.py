@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -121,6 +121,10 @@ class LocalLink(Link):
     async def put_blob(self, content: bytes | Path) -> str:
         await self._plane.disk.check()
         return await self._plane.uploads.put(self._namespace, content, is_input=True)
+
+    async def put_blobs(self, blobs: Mapping[str, bytes]) -> None:
+        await self._plane.disk.check()
+        await self._plane.blob_access.put_many(self._namespace, blobs)
 
     async def read_blob(self, digest: str) -> AsyncIterator[bytes]:
         async for chunk in self._plane.blobs.read(digest):

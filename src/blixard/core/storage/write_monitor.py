@@ -16,6 +16,7 @@ from blixard.filesystem import is_full
 STALL_SECONDS = 5.0
 """How long a write may wait before it counts as failing."""
 WRITE = "write"
+RENEWAL = "renewal"
 
 
 class WriteMonitor:

@@ -96,6 +96,8 @@ class LocalFiles:
         self._files: OrderedDict[str, _LocalFile] = OrderedDict()
         self._inherited: OrderedDict[str, int] = OrderedDict()
         """The sizes of the blobs that an earlier worker left, oldest first. Each is verified before its first use."""
+        self._batches: dict[str, asyncio.Task[dict[str, Path]]] = {}
+        """The request that may deliver each blob, until its own fetch has taken the result."""
         self._size = 0
         self._members = 0
         self._next_eviction: asyncio.Handle | None = None
@@ -151,6 +153,7 @@ class LocalFiles:
         try:
             for start in range(0, len(distinct), MAX_FETCHES_PER_JOB):
                 page = distinct[start : start + MAX_FETCHES_PER_JOB]
+                self._start_batch(page)
                 wanted |= {digest: self._pin_one(digest, unpacked=digest == bundle) for digest in page}
                 await _wait_for_fetches([wanted[digest] for digest in page], fetched=start)
                 paths |= {digest: await self._path(wanted[digest]) for digest in page}
@@ -209,7 +212,8 @@ class LocalFiles:
 
     async def close(self) -> None:
         """Cancel fetches in progress, and leave the downloads to the next worker. Does not remove the directory."""
-        tasks = [file.task for file in self._files.values() if file.task is not None]
+        tasks: list[asyncio.Task[object]] = [file.task for file in self._files.values() if file.task is not None]
+        tasks += set(self._batches.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -218,6 +222,18 @@ class LocalFiles:
         await self._trash.wait()
         if self._lock is not None:
             self._lock.release()
+
+    def _start_batch(self, keys: Iterable[str]) -> None:
+        """Request new blobs together. The caller must start their fetches before it yields."""
+        new = [key for key in keys if not (key in self._files or key in self._inherited or key.endswith("/"))]
+        if len(new) > 1:
+            self._batches |= dict.fromkeys(new, asyncio.create_task(self._fetch_batch(new), name="fetch a batch"))
+
+    async def _fetch_batch(self, digests: list[str]) -> dict[str, Path]:
+        try:
+            return await self._gateway.fetch_blobs(digests, self._downloads)
+        except (BlixardError, OSError):  # Each blob's own download can resume, frees disk space, and reports errors.
+            return {}
 
     def _pin_one(self, digest: str, *, unpacked: bool) -> _LocalFile:
         file = self._files.get(digest)
@@ -263,6 +279,8 @@ class LocalFiles:
         return file.path
 
     async def _download(self, digest: str) -> Path:
+        if (batch := self._batches.pop(digest, None)) is not None and (path := (await batch).get(digest)):
+            return path
         if (size := self._inherited.pop(digest, None)) is not None:
             self._size -= size
             if await run_steps(_verify_blob(self._downloads / digest)):
@@ -321,7 +339,8 @@ class LocalFiles:
         file.members = ()
 
     def _is_own(self, path: Path) -> bool:
-        return path.parent == self._downloads or path.is_relative_to(self._directory)
+        # For a directory of small files, is_relative_to() would take as long as fetching and linking them.
+        return str(path).startswith((f"{self._downloads}/", f"{self._directory}/"))
 
     def _evict(self, limit: int) -> int:
         """Evict inherited blobs, then up to ``EVICTIONS_PER_TURN`` unused entries. Return the number of entries."""

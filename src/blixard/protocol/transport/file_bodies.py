@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 import hashlib
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from pathlib import Path
 from typing import BinaryIO, Literal
 
 from blixard.domain.rules.limits import MIB, check_loadable
 from blixard.protocol.transport.opening import open_in_thread
 from blixard.protocol.transport.progress import restart_file
-from blixard.protocol.transport.threaded import ThreadedSink
+from blixard.protocol.transport.threaded import Steps, ThreadedSink
 
 if sys.platform == "win32":  # Before Python 3.12, only the concrete classes can have subclasses.
     from pathlib import WindowsPath as ConcretePath
@@ -81,6 +81,23 @@ async def write_chunks(target: Path, chunks: AsyncIterator[bytes]) -> Path:
                 file.close()
             await asyncio.to_thread(partial.unlink, missing_ok=True)
         raise
+
+
+def write_blobs(directory: Path, blobs: Mapping[str, bytes]) -> Steps[dict[str, Path]]:
+    """Like ``write_chunks``, for blobs that are named after their digests. An error leaves the complete files."""
+    directory.mkdir(parents=True, exist_ok=True)
+    paths = {}
+    for digest, content in blobs.items():
+        partial = directory / f"{digest}.part"
+        try:
+            partial.write_bytes(content)
+            partial.chmod(0o444)
+            paths[digest] = partial.replace(directory / digest)
+        except OSError:
+            partial.unlink(missing_ok=True)
+            raise
+        yield
+    return paths
 
 
 async def load_blob(digest: str, chunks: AsyncIterator[bytes]) -> bytes:

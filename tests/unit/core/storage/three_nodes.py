@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
 from blixard.core.services.replication import PeerService
@@ -32,6 +32,12 @@ class Wire:
 
     async def put_blob(self, digest: str, open_content: Callable[[], Chunks], size: int = 0) -> None:
         await self._through().put_blob(digest, open_content, size)
+
+    async def put_blobs(self, blobs: Mapping[str, bytes]) -> None:
+        await self._through().put_blobs(blobs)
+
+    async def renew_blobs(self, digests: Sequence[str]) -> set[str]:
+        return await self._through().renew_blobs(digests)
 
     async def stat_blob(self, digest: str) -> BlobInfo:
         return await self._through().stat_blob(digest)

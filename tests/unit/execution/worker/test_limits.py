@@ -143,13 +143,13 @@ async def test_no_more_jobs_are_taken_than_their_files_can_be_brought_away(tmp_p
     monkeypatch.setattr(AttemptTable, "on_attempt_finished", finish_and_count)
     gateway = FakeGateway()
     is_fast = asyncio.Event()
-    put = gateway.put_file
+    put = gateway.put_blobs
 
-    async def put_slowly(path: Path) -> str:
+    async def put_slowly(blobs: dict[str, bytes]) -> None:
         await is_fast.wait()
-        return await put(path)
+        await put(blobs)
 
-    gateway.put_file = put_slowly  # type: ignore[method-assign]  # a slow line
+    gateway.put_blobs = put_slowly  # type: ignore[method-assign]  # a slow line
     gateway.submit(*[f"j{n}" for n in range(40)])
     async with running(tmp_path, gateway, FakeBackend(slots=2, script=script), prefetch=0) as rig:
         await gateway.until(

@@ -25,6 +25,8 @@ NOT_NOTED = {
         "open_batch",
         "input",
         "put_blob",
+        "put_blobs",
+        "read_blobs",
         "missing_blobs",
         "wait",
     ),  # jobs say who submitted them

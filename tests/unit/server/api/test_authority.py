@@ -33,8 +33,8 @@ ADA = KnownPerson(issuer="https://login.example", subject="ada", name="ada", ema
 EVENTS = "/events?follow=true"
 STREAMS = {
     "api/agents.py handle_message": "mcp_progress",
+    "api/blobs.py _respond_when_stored": "put_blob put_blobs",
     "api/blobs.py get": "get_blob",
-    "api/blobs.py put": "put_blob",
     "api/events.py stream": "event_stream",
     "api/ports/port_forwarding.py forward": "link_page link_websocket e2b_port",
     "api/ports/routes.py connect": "connect_sandbox_port",

@@ -32,7 +32,7 @@ WITH_SPEC: dict[str, Callable[[dict[str, Any]], Request]] = {
 }
 CHECKED_OTHERWISE = {"put_image", "rerun", "input", "retry_with_code", "open_batch"}
 RUN_ONLY_WHAT_IS_STORED = {"bulk", "signal", "submit_function", "backfill_schedule", "run_schedule"}
-RUN_NOTHING = {"put_blob", "missing_blobs", "report_outbox", "ignore_problem", "publish_messages"}
+RUN_NOTHING = {"put_blob", "put_blobs", "missing_blobs", "report_outbox", "ignore_problem", "publish_messages"}
 Send = Callable[..., Awaitable[httpx.Response]]
 
 

@@ -7,18 +7,22 @@ once. Uploads are not tracked while only the default namespace exists.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from blixard.core.storage.files.blobs import BlobInfo, BlobInTransit, BlobSource, BlobStore
+from blixard.core.storage.files.blobs import BlobInfo, BlobInTransit, BlobSource, BlobStore, ensure_each
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.manifest import check_manifest_size, parse_manifest
+from blixard.domain.rules.blob_sizes import MAX_BLOB_BATCH_BYTES
+from blixard.domain.rules.features import Feature
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, is_default
 from blixard.errors import BlobNotFound
-from blixard.protocol.blobs import BlobList
+from blixard.protocol.blobs import BlobContents, BlobList
 from blixard.protocol.transport.transfers import transfer_all
 
 if TYPE_CHECKING:
+    from blixard.core.services.cluster import ClusterService
     from blixard.core.storage.repositories.all import Repositories
 
 __all__ = ["BlobAccess", "BlobInTransit"]
@@ -27,10 +31,15 @@ UPLOAD_RETENTION_SECONDS = 24 * 3600.0
 BATCH_SIZE = 1_000
 DIRECTORY_RENEWAL_SECONDS = 3600.0
 """How often submissions renew an input directory. Far less than the pruner's grace period."""
+READ_PAGE = 32
+"""Blobs that are read between two checks of a response's size, which can therefore reach 5 MiB."""
+READ_SECONDS = 1.0
+"""A response ends after this time, so that a slow store does not cause a timeout."""
 
 
 class BlobAccess:
-    def __init__(self, repositories: Repositories, blobs: BlobStore, clock: Clock) -> None:
+    def __init__(self, repositories: Repositories, blobs: BlobStore, clock: Clock, cluster: ClusterService) -> None:
+        self._cluster = cluster
         self._repositories = repositories
         self._blobs = blobs
         self._clock = clock
@@ -38,31 +47,49 @@ class BlobAccess:
     async def put(self, namespace: str, source: BlobSource, expected: str | None = None) -> str:
         """Store a blob uploaded by a namespace and return its digest. Raises the same errors as ``BlobStore.put``."""
         digest = await self._blobs.put(source, expected)
-        await self._record_upload(namespace, digest)
+        await self._record_uploads(namespace, [digest])
         return digest
+
+    async def put_many(self, namespace: str, blobs: Mapping[str, bytes]) -> None:
+        """Like ``put``, for small blobs by their expected digests."""
+        if await self._has_batches():
+            await self._blobs.put_many(blobs)
+        else:
+            await transfer_all(list(blobs), lambda digest: self._blobs.put(blobs[digest], digest))
+        await self._record_uploads(namespace, list(blobs))
 
     async def ensure(self, namespace: str, digest: str) -> BlobInfo:
         """Protect a blob that the namespace is about to reference from garbage collection. Raises ``BlobNotFound``."""
         await self.check(namespace, [digest])
         info = await self._blobs.ensure(digest)
-        await self._record_upload(namespace, digest)
+        await self._record_uploads(namespace, [digest])
         return info
 
     async def find_missing(self, namespace: str, request: BlobList) -> BlobList:
         """Return the blobs that the namespace has to upload, and protect the others from garbage collection."""
         foreign = set(await self._find_foreign(namespace, request.digests))
+        own = [digest for digest in request.digests if digest not in foreign]
+        stored = await (self._blobs.ensure_many(own) if await self._has_batches() else ensure_each(self._blobs, own))
+        return BlobList([digest for digest in request.digests if digest not in stored])
 
-        async def is_stored(digest: str) -> bool:
-            if digest in foreign:
-                return False
-            try:
-                await self._blobs.ensure(digest)
-            except (BlobNotFound, BlobInTransit):  # An upload waits for a blob in transit, and sends nothing.
-                return False
-            return True
+    async def read_small(self, namespace: str, request: BlobList) -> BlobContents:
+        """Return the content of the first blobs. Those of other namespaces are treated as missing."""
+        foreign = set(await self._find_foreign(namespace, request.digests))
+        deadline = time.monotonic() + READ_SECONDS
+        contents: list[bytes | None] = []
+        size = 0
+        for start in range(0, len(request.digests), READ_PAGE):
+            page = request.digests[start : start + READ_PAGE]
+            own = [digest for digest in page if digest not in foreign]
+            found = dict(zip(own, await self._blobs.get_small(own), strict=True))
+            contents += [found.get(digest) for digest in page]
+            size += sum(len(content) for content in contents[start:] if content)
+            if size >= MAX_BLOB_BATCH_BYTES or time.monotonic() >= deadline:
+                break
+        return BlobContents(contents)
 
-        found = await transfer_all(request.digests, is_stored)
-        return BlobList([digest for digest, is_found in zip(request.digests, found, strict=True) if not is_found])
+    async def _has_batches(self) -> bool:
+        return Feature.BLOB_BATCHES in await self._cluster.list_features()
 
     async def keep_directory(self, namespace: str, digest: str) -> None:
         """Reference the files of an input directory, whose manifest the namespace can access.
@@ -79,13 +106,13 @@ class BlobAccess:
         await transfer_all(files, self._blobs.stat)
         await directories.add(namespace, digest, files, now)
 
-    async def _record_upload(self, namespace: str, digest: str) -> None:
+    async def _record_uploads(self, namespace: str, digests: Sequence[str]) -> None:
         # Uploads from a shared worker are not recorded, since the job's namespace gains access when the worker reports
         # the digest.
         if namespace != ALL_NAMESPACES and (
             not is_default(namespace) or await self._repositories.namespaces.has_non_default()
         ):
-            await self._repositories.namespaces.record_upload(namespace, digest, self._clock.now())
+            await self._repositories.namespaces.record_uploads(namespace, digests, self._clock.now())
 
     async def check(self, namespace: str, digests: Sequence[str]) -> None:
         """Raise ``BlobNotFound`` for a blob that belongs only to other namespaces, as if it did not exist."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -14,6 +14,7 @@ from blixard.core.storage.files.blobs import (
     BlobSource,
     DigestMismatch,
     LocalBlobStore,
+    ensure_each,
     verify_chunks,
 )
 from blixard.core.storage.files.free_space import check_space
@@ -50,6 +51,21 @@ class ReplicatedBlobStore:
         digest = await self.local.put(source, expected)
         await self._replicate(digest)
         return digest
+
+    async def put_many(self, blobs: Mapping[str, bytes]) -> None:
+        await self.local.put_many(blobs)
+        await self._replicas.replicate(lambda peer: peer.put_blobs(blobs), f"a batch of {len(blobs)} blobs")
+
+    async def ensure_many(self, digests: Sequence[str]) -> set[str]:
+        """Renew blobs on a majority of nodes. Only those that some of these nodes lack need requests of their own."""
+        holdings = [await self.local.ensure_many(digests)]
+
+        async def renew(peer: Peer) -> None:
+            holdings.append(await peer.renew_blobs(digests))
+
+        await self._replicas.replicate(renew, f"a batch of {len(digests)} blobs")
+        everywhere = set.intersection(*holdings)
+        return everywhere | await ensure_each(self, list(set.union(*holdings) - everywhere))
 
     async def ensure(self, digest: str) -> BlobInfo:
         """Ensure that a majority of nodes has the blob with a fresh timestamp, and return its metadata.
@@ -88,6 +104,10 @@ class ReplicatedBlobStore:
             return peer.put_blob(digest, lambda: read_chunks(path), info.size)
 
         await self._replications.run(digest, lambda: self._replicas.replicate(send, f"blob {digest}"))
+
+    async def get_small(self, digests: Sequence[str]) -> list[bytes | None]:
+        """Return this node's copies. ``read`` fetches or repairs the others."""
+        return await self.local.get_small(digests)
 
     async def get(self, digest: str) -> bytes:
         """Return the verified content. A corrupt local copy is quarantined and replaced with a peer's."""

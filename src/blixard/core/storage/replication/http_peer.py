@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import hmac
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 
 import msgspec
@@ -54,6 +54,12 @@ class HttpPeer:
         if await self._post(f"/blobs/{digest}/renew", size) == b"":
             return
         await self._call("PUT", f"/blobs/{digest}", open_content(), seconds=BLOB_SECONDS, content_type=BLOB)
+
+    async def put_blobs(self, blobs: Mapping[str, bytes]) -> None:
+        await self._call("POST", "/blobs/put", _encode(blobs), seconds=BLOB_SECONDS)
+
+    async def renew_blobs(self, digests: Sequence[str]) -> set[str]:
+        return msgspec.msgpack.decode(await self._post("/blobs/renew", digests), type=set[str])
 
     async def stat_blob(self, digest: str) -> BlobInfo:
         return msgspec.msgpack.decode(await self._call("GET", f"/blobs/{digest}/stat"), type=BlobInfo)

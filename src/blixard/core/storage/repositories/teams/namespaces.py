@@ -144,8 +144,8 @@ class NamespaceRepository(Repository):
         """Return whether any namespace other than ``default`` exists."""
         return bool((await self._database.read(self._sql["has_namespaces"].local_read()))[0][0])
 
-    async def record_upload(self, name: str, digest: str, now: int) -> None:
-        params: Params = {"namespace": name, "digest": digest, "now": now}
+    async def record_uploads(self, name: str, digests: Sequence[str], now: int) -> None:
+        params: Params = {"namespace": name, "digests": encode(list(digests)), "now": now}
         await self._database.write(self._sql["note_upload"], params)
 
     async def find_foreign_blobs(self, name: str, digests: Sequence[str]) -> list[str]:

@@ -124,7 +124,7 @@ DELETE FROM namespaces WHERE name = :name RETURNING name;
 
 -- name: note_upload
 -- Note that a namespace has this content.
-INSERT INTO uploads (namespace, digest, at) VALUES (:namespace, :digest, :now)
+INSERT INTO uploads (namespace, digest, at) SELECT :namespace, d.value, :now FROM json_each(:digests) AS d WHERE true
 ON CONFLICT (digest, namespace) DO UPDATE SET at = excluded.at
 RETURNING digest;
 

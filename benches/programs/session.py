@@ -11,6 +11,7 @@ import blixard
 from blixard.testing import inline
 
 app = blixard.App("session")
+imported_double = app.job(package.module0.scale2)  # An inline block runs only functions from files.
 
 
 @app.job
@@ -24,7 +25,7 @@ def submit() -> None:
 
 def submit_inline() -> None:
     with inline(app):
-        submit()
+        assert imported_double.submit([3]).result() == [6]
 
 
 def time_repetitions(action: Callable[[], None], count: int) -> float:

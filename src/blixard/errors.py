@@ -60,10 +60,34 @@ from __future__ import annotations
 
 import errno
 
+MAX_LINE_LENGTH = 2_000
+MAX_MESSAGE_LENGTH = 25_000
+"""No line or message of an error is longer than these, unless it quotes oversized input."""
+KEPT_LENGTH = 100
+"""Characters that remain at each end of such a text."""
+
 
 def is_disk_full(error: BaseException) -> bool:
     """Return whether the error was caused by a full disk or an exceeded disk quota."""
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def shorten(text: str) -> str:
+    """Cut oversized input out of the middle of an error's text. The ends say what was wrong with it."""
+    if len(text) <= MAX_LINE_LENGTH:
+        return text
+    if len(text) <= MAX_MESSAGE_LENGTH and "\n" in text:
+        return "\n".join(map(shorten, text.split("\n")))
+    return f"{text[:KEPT_LENGTH]}[… {len(text) - 2 * KEPT_LENGTH} characters omitted …]{text[-KEPT_LENGTH:]}"
+
+
+def unencodable_error(error: Exception) -> InvalidRequest:
+    """Return the error for a caller's value that an encoder has refused."""
+    if isinstance(error, UnicodeEncodeError):  # from an argument, an environment variable or a file name
+        hint = "jobs accept only UTF-8 text; if this is a file name, rename the file"
+        return InvalidRequest(f"{error.object[:80]!r} is not UTF-8 text", hint=hint)
+    reason = "it is nested too deeply" if isinstance(error, RecursionError) else error
+    return InvalidRequest(f"a value cannot be sent: {reason}")
 
 
 def restore(cls: type[BlixardError], args: tuple[object, ...], state: dict[str, object]) -> BlixardError:
@@ -84,6 +108,8 @@ class BlixardError(Exception):
     """Whether ``str(error)`` includes the hint."""
 
     def __init__(self, message: str, *, hint: str | None = None) -> None:
+        if not isinstance(self, JobError):  # A job's own message is its output, and has a limit of its own.
+            message, hint = shorten(message), hint and shorten(hint)
         super().__init__(message)
         self.message = message
         self.hint = hint
@@ -110,7 +136,7 @@ class InvalidRequest(CallerError):
 
     def __init__(self, message: str, *, field: str | None = None, hint: str | None = None) -> None:
         super().__init__(message, hint=hint)
-        self.field = field
+        self.field = field and shorten(field)
 
 
 class LimitExceeded(InvalidRequest):

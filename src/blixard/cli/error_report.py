@@ -23,6 +23,8 @@ from blixard.errors import (
     JobExpired,
     JobTimedOut,
     WaitTimedOut,
+    shorten,
+    unencodable_error,
 )
 
 USAGE = 2
@@ -146,7 +148,7 @@ def _print_usage_error(error: BaseException, argv: Sequence[str]) -> int | None:
             message += f" (Possible options: {', '.join(sorted(error.possibilities))})"
     else:
         message = " ".join(error.format_message().split())  # Click spreads choices over several lines.
-    show_error(_lower_first(message), typography_hint(argv) or _usage_hint(error, path, argv))
+    show_error(shorten(_lower_first(message)), typography_hint(argv) or _usage_hint(error, path, argv))
     return error.exit_code
 
 
@@ -218,9 +220,9 @@ def _describe_unexpected(error: BaseException) -> tuple[str, str | None, int]:
 
     if (shortage := explain_thread_error(error)) is not None:
         return shortage.message, shortage.hint, OURS
-    if isinstance(error, UnicodeEncodeError):  # from an argument, an environment variable or a file name
-        hint = "jobs accept only UTF-8 text; if this is a file name, rename the file"
-        return f"{error.object[:80]!r} is not UTF-8 text", hint, USAGE
+    if isinstance(error, UnicodeEncodeError):
+        refusal = unencodable_error(error)
+        return refusal.message, refusal.hint, USAGE
     if isinstance(error, PermissionError) and error.filename:
         hint = "run the command as the owner of the path, or choose another path"
         return f"{error.filename}: permission denied", hint, USAGE
@@ -231,6 +233,6 @@ def _describe_unexpected(error: BaseException) -> tuple[str, str | None, int]:
         return "the current directory was deleted", "change to an existing directory with `cd`", USAGE
     if isinstance(error, OSError) and error.strerror:
         where = f"{error.filename}: " if error.filename else ""
-        return f"{where}{error.strerror}", "use --verbose for a traceback", OURS
+        return shorten(f"{where}{error.strerror}"), "use --verbose for a traceback", OURS
     hint = "this is a bug in Blixard; set BLIXARD_DEBUG=1 for a traceback"
     return f"unexpected {type(error).__name__}: {error}", hint, OURS

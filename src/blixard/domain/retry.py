@@ -94,7 +94,8 @@ def check_retry_policy(policy: RetryPolicy) -> None:
         ("max_lost", policy.max_lost, 0, MAX_RETRIES),
     ):
         if not low <= value <= high:
-            raise InvalidRequest(f"{field} must be between {low:g} and {high:g}, got {value:g}", field=f"retry.{field}")
+            shown = f"{value:g}" if isinstance(value, float) else value  # An integer may be too large for a float.
+            raise InvalidRequest(f"{field} must be between {low:g} and {high:g}, got {shown}", field=f"retry.{field}")
     _check_error_filters(policy)
     if policy.delay > policy.max_delay:
         raise InvalidRequest(

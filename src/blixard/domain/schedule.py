@@ -290,6 +290,8 @@ def next_tick(timing: Timing, after: int, *, anchor: int) -> int | None:
 
 def ticks_between(timing: Timing, since: int, until: int, *, anchor: int) -> list[int]:
     """Return the ticks in [since, until). Raise ``LimitExceeded`` if there are more than ``MAX_BACKFILL``."""
+    if since < 0:
+        raise InvalidRequest("since must not be before 1970", field="since")
     ticks: list[int] = []
     for tick in iter_ticks(timing, since - 1, anchor=anchor):
         if tick >= until:

@@ -13,7 +13,7 @@ from blixard.domain.grants import Grants, InputFile
 from blixard.domain.image import Image
 from blixard.domain.job_limits import Limit, Share
 from blixard.domain.requirements import Isolation
-from blixard.domain.rules.limits import MAX_FILES_PER_REQUEST, MAX_TIMEOUT_SECONDS
+from blixard.domain.rules.limits import MAX_FILES_PER_REQUEST, MAX_TIMEOUT_SECONDS, WireInt
 from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.values.json_view import JsonView
 from blixard.errors import InvalidRequest
@@ -61,7 +61,7 @@ class CreateSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unk
     inputs: tuple[InputFile, ...] = ()
     environment: dict[str, str] = {}
     grants: Grants = Grants()
-    memory_mb: int | None = None
+    memory_mb: WireInt | None = None
     cpus: float | None = None
     image: Image | str | None = None
     secrets: tuple[str, ...] = ()

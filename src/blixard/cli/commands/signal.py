@@ -10,6 +10,7 @@ from blixard.cli.output import print_result
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.cli.parsing.job_ids import Id, resolve_id
 from blixard.client.async_client import AsyncClient
+from blixard.domain.values.json_depth import check_depth
 from blixard.protocol.jobs import SignalRequest
 
 app = CommandGroup()
@@ -55,6 +56,7 @@ def signal(
 def _parse_value(value: str | None) -> msgspec.Raw:
     if value is None:
         return msgspec.Raw(b"null")
+    check_depth("the value", value.encode(errors="replace"), "value")
     try:
         return msgspec.Raw(msgspec.json.encode(msgspec.json.decode(value)))
     except (msgspec.DecodeError, UnicodeEncodeError):

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from blixard.client.submission import path_in_job
+from blixard.domain.values.json_depth import check_depth
 from blixard.errors import InvalidRequest
 
 _MEMBER = re.compile(r"(?P<file>.+\.(?:py|wasm)):(?P<name>[^:/]*)")
@@ -115,7 +116,9 @@ def parse_target(words: Sequence[str], tail: Sequence[str] | None) -> Target:
     if not words:
         return _read_command(tail)
     first, rest = words[0], [*words[1:], *(tail or ())]
-    if member := _MEMBER.fullmatch(first):
+    member = _MEMBER.fullmatch(first)
+    _check_size(member["file"] if member else first)
+    if member:
         return _read_member(member["file"], member["name"], rest)
     if not first.endswith((".py", ".wasm")):
         if interpreter := _find_interpreter(first):
@@ -125,6 +128,14 @@ def parse_target(words: Sequence[str], tail: Sequence[str] | None) -> Target:
         _check_arguments(first, words[1:])
     kind = TargetKind.SCRIPT if first.endswith(".py") else TargetKind.WASM
     return Target(kind=kind, file=first, arguments=tuple(rest))
+
+
+def _check_size(file: str) -> None:
+    """Raise ``LimitExceeded`` if Python source is too large for a bundle. Several checks read it before the bundler."""
+    if file.endswith(".py") and os.path.isfile(file):  # noqa: PTH113 -- Path.is_file fails on long names
+        from blixard.execution.bundling.archive import check_sizes  # Imported lazily: commands need no bundle.
+
+        check_sizes({file: Path(file).stat().st_size})
 
 
 def is_script(word: str) -> bool:
@@ -167,6 +178,7 @@ def _read_member(file: str, name: str, rest: Sequence[str]) -> Target:
 
 def parse_json_argument(text: str) -> object:
     """Parse an argument as JSON, falling back to a plain string so that names need no quotes."""
+    check_depth("an argument", text.encode(errors="replace"), "arguments")
     try:
         # Arbitrary JSON is passed through.
         value: object = msgspec.json.decode(text)

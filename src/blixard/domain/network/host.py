@@ -42,7 +42,7 @@ def parse_host(entry: str, *, field: str = "grants.hosts") -> Host:
     if key := credential_name(entry):
         return Host(entry, KEY_PORT, is_address=False, key=key)
     name, colon, port = entry.rpartition(":")
-    if not colon or not port.isascii() or not port.isdecimal() or not 1 <= int(port) <= 65_535:
+    if not colon or not re.fullmatch(r"[0-9]{1,10}", port) or not 1 <= int(port) <= 65_535:
         raise InvalidRequest(
             f"{entry!r} has no port", field=field, hint="use HOST:PORT, such as api.example.org:443, or pip"
         )

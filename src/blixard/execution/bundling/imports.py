@@ -15,7 +15,7 @@ import msgspec
 from blixard.domain.rules.limits import MAX_BUNDLE_BYTES
 from blixard.errors import InvalidRequest
 from blixard.execution.bundling.added_paths import assigned_names, can_bundle, find_added_paths
-from blixard.execution.bundling.archive import MAX_BUNDLE_FILES
+from blixard.execution.bundling.archive import MAX_BUNDLE_FILES, check_sizes
 from blixard.execution.bundling.listings import find_patterns
 from blixard.execution.bundling.syntax import find_calls_and_imports
 
@@ -224,7 +224,13 @@ def check_inside(root: Path, path: Path) -> None:
 
 def parse(path: Path) -> ast.Module:
     """Parse a source file. Raises ``InvalidRequest`` with the file and line on a syntax error."""
-    return _parse_source(path, path.read_bytes())
+    return _parse_source(path, _read_source(path))
+
+
+def _read_source(path: Path) -> bytes:
+    """Return a file's content. Raises ``LimitExceeded``, without reading it, if no bundle could contain it."""
+    check_sizes({str(path): path.stat().st_size})
+    return path.read_bytes()
 
 
 def _parse_source(path: Path, source: bytes) -> ast.Module:
@@ -241,7 +247,7 @@ def _parse_source(path: Path, source: bytes) -> ast.Module:
 
 def _scan(path: Path) -> _Scan:
     """Return what a module needs, or raise the errors of ``parse``."""
-    source = path.read_bytes()
+    source = _read_source(path)
     key = path, hashlib.sha256(source).digest()
     if (scan := _scans.get(key)) is None:
         tree = _parse_source(path, source)

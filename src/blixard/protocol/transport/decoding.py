@@ -10,7 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from blixard.domain.clock import decode_datetime, encode_datetime
-from blixard.errors import InvalidRequest
+from blixard.errors import InvalidRequest, unencodable_error
 
 R = TypeVar("R", bound=msgspec.Struct)
 _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0\xf8]")
@@ -25,7 +25,10 @@ _pack = msgspec.msgpack.Encoder(enc_hook=encode_datetime).encode
 
 def encode_request(request: object) -> bytes:
     """Encode the request as JSON. Raise ``InvalidRequest`` for infinity and NaN, which would silently become null."""
-    encoded = _encode(request)
+    try:
+        encoded = _encode(request)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise unencodable_error(error) from error
     if b"null" in encoded and _may_be_non_finite(request):
         for location, value in _iter_floats(request, ""):
             if not math.isfinite(value) and not (value == math.inf and location.endswith(_UNBOUNDED_FIELDS)):

@@ -178,7 +178,8 @@ def _find_mapping(error: BaseException) -> ErrorMapping | None:
 def _extra_fields(error: BlixardError, row: ErrorMapping) -> dict[str, str]:
     common = ("reason",) if isinstance(error, errors.InvalidRequest) else ()
     values = ((name, getattr(error, name)) for name in (*common, *row.fields, *row.numbers))
-    return {name: str(value) for name, value in values if value is not None}
+    to_text = str if isinstance(error, errors.JobError) else errors.shorten  # A job's traceback stays whole.
+    return {name: to_text(str(value)) for name, value in values if value is not None}
 
 
 def _internal_problem(kind: type[BlixardError], request_id: str | None) -> Problem:

@@ -129,7 +129,9 @@ class RunningProgram:
         try:
             check_output(program)
         except LimitExceeded as error:
-            raise LimitExceeded(f"{content[0]['text']}\n{error.message}", hint=error.hint) from None
+            error.message = f"{content[0]['text']}\n{error.message}"  # The constructor would cut the output's lines.
+            error.args = (error.message,)
+            raise
         return content
 
     def _report_progress(self, call: ToolCall) -> None:

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import BinaryIO
 
+from blixard.errors import LimitExceeded
+from blixard.protocol.transport.value_count import check_value_count
 from blixard.server.mcp.messages import Object
 
 MAX_LINE_BYTES = 16 << 20
@@ -35,9 +37,10 @@ def find_id(line: bytes) -> str | int | None:
     """Return the id of an invalid request, or None if it cannot be found."""
     with suppress(ValueError, RecursionError):
         try:
+            check_value_count(object, line)
             request = json.loads(line)
             found = request.get("id") if isinstance(request, dict) else None
-        except ValueError:
+        except (ValueError, RecursionError, LimitExceeded):
             match = _FIRST.match(line) or _LAST.search(line[-END_BYTES:])
             found = json.loads(match[1]) if match else None
         if isinstance(found, str | int):

@@ -9,6 +9,8 @@ from typing import Any
 
 import msgspec
 
+from blixard.errors import shorten
+
 MODERN = "2026-07-28"
 """The protocol revision that has no handshake; every request carries its version."""
 LEGACY = ("2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05")
@@ -42,7 +44,7 @@ class ProtocolError(Exception):
 
     def __init__(self, code: int, message: str, data: Object | None = None) -> None:
         super().__init__(message)
-        self.error: Object = {"code": code, "message": message} | ({} if data is None else {"data": data})
+        self.error: Object = {"code": code, "message": shorten(message)} | ({} if data is None else {"data": data})
 
 
 class ToolCall:

@@ -22,6 +22,7 @@ from blixard.domain.payload import FunctionPayload
 from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.errors import LimitExceeded
 from blixard.protocol.boxes import DEFAULT_IDLE_SECONDS
+from blixard.protocol.transport.value_count import check_value_count
 from blixard.sdk.options import JobOptions, OptionArguments
 from blixard.server.mcp.limits import AgentLimits
 from blixard.server.mcp.messages import HEADER_MISMATCH, VERSION_FIELD, Incoming, Object
@@ -135,9 +136,10 @@ class RemoteAgent:
         The request gets a new id, because the ids of different clients can collide.
         """
         try:
+            check_value_count(object, message)
             request = msgspec.json.decode(message, type=Incoming)
             decoded: Object = msgspec.json.decode(message)
-        except (msgspec.DecodeError, RecursionError):
+        except (msgspec.DecodeError, RecursionError, LimitExceeded):
             self._server.handle_message(message, send)
             return ""
         if request.id is None:

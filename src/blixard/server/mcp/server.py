@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import math
+import reprlib
 import threading
 import time
 from collections.abc import Callable
@@ -16,7 +17,9 @@ import msgspec
 
 from blixard import __version__
 from blixard.domain.requirements import WITHOUT_SANDBOX
-from blixard.errors import BlixardError
+from blixard.domain.rules.limits import MAX_BATCH_MESSAGES
+from blixard.errors import BlixardError, LimitExceeded, shorten
+from blixard.protocol.transport.value_count import check_value_count
 from blixard.server.mcp.lines import MAX_LINE_BYTES, ResponseBatch, find_id, read_line
 from blixard.server.mcp.messages import (
     INTERNAL_ERROR,
@@ -58,6 +61,7 @@ MODERN_FIELDS = {"resultType": "complete", "_meta": {SERVER_FIELD: INFO}}
 logger = logging.getLogger(__name__)
 
 
+_quote = reprlib.Repr(maxstring=100).repr
 Send = Callable[[Object | list[Object] | None], None]
 """Sends a message or a batch, from any thread. None means that the client's message gets no response."""
 
@@ -121,14 +125,17 @@ class McpServer:
     def handle_message(self, line: bytes, send: Send) -> None:
         """Handle a message or a batch. ``send`` receives progress notifications as well as responses."""
         try:
+            check_value_count(object, line)
             found = msgspec.json.decode(line, type=Incoming | list[msgspec.Raw])
-        except msgspec.ValidationError as error:
+        except (msgspec.ValidationError, LimitExceeded) as error:
             send(self._reject(find_id(line), INVALID_REQUEST, f"invalid request: {error}"))
         except (msgspec.DecodeError, RecursionError) as error:
             send(self._reject(find_id(line), PARSE_ERROR, f"invalid JSON or incomplete character: {error}"))
         else:
             if isinstance(found, Incoming):
                 self._dispatch(found, send, send)
+            elif len(found) > MAX_BATCH_MESSAGES:
+                send(self._reject(None, INVALID_REQUEST, f"a batch is limited to {MAX_BATCH_MESSAGES} messages"))
             elif found and self._revision in WITH_BATCHES:
                 batch = ResponseBatch(len(found), send)
                 for part in found:
@@ -237,10 +244,11 @@ class McpServer:
             if self._revision is None and method not in OLD_METHODS:
                 raise ProtocolError(INVALID_PARAMS, f"_meta has no {VERSION_FIELD}, and initialize was not called")
             return False
+        if not isinstance(requested, str):
+            raise ProtocolError(INVALID_PARAMS, f"{VERSION_FIELD} must be a string")
         if requested != MODERN:
-            raise ProtocolError(
-                UNSUPPORTED_VERSION, "Unsupported protocol version", {"supported": [MODERN], "requested": requested}
-            )
+            versions = {"supported": [MODERN], "requested": shorten(requested)}
+            raise ProtocolError(UNSUPPORTED_VERSION, "Unsupported protocol version", versions)
         if CAPABILITIES_FIELD not in fields:
             raise ProtocolError(INVALID_PARAMS, f"_meta has no {CAPABILITIES_FIELD}")
         if method in OLD_METHODS:
@@ -306,13 +314,14 @@ class McpServer:
     def _call(self, params: Object, call: ToolCall) -> Object:
         name, arguments = params.get("name"), params.get("arguments") or {}
         if not isinstance(name, str) or name not in self._tools.names:
-            raise ProtocolError(INVALID_PARAMS, f"unknown tool {name!r}", {"tools": self._tools.names})
+            raise ProtocolError(INVALID_PARAMS, f"unknown tool {_quote(name)}", {"tools": self._tools.names})
         try:
             return {"content": self._tools.call(name, arguments, call), "isError": False}
         except (BlixardError, OSError) as error:
             hint = getattr(error, "hint", None) or ""
             hint = hint.partition(f"; or, {WITHOUT_SANDBOX}")[0]  # An agent's code always needs a sandbox.
-            return _tool_error(f"{error}" + (f"\nWhat to do: {hint}" if hint else ""))
+            message = shorten(str(error)) if isinstance(error, OSError) else str(error)
+            return _tool_error(message + (f"\nWhat to do: {hint}" if hint else ""))
 
 
 def _tool_error(message: str) -> Object:
@@ -346,7 +355,7 @@ def _progress_reporter(params: Object, send: Send) -> Callable[[str], None]:
 
 def _error(request_id: str | int | None, code: int, message: str) -> Object:
     known = {} if request_id is None else {"id": request_id}
-    return {**known, "error": {"code": code, "message": message}}
+    return {**known, "error": {"code": code, "message": shorten(message)}}
 
 
 def _reject_method(params: Object) -> Object:

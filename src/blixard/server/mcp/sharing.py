@@ -35,6 +35,8 @@ def resolve_shared_path(path: str, limits: AgentLimits) -> Path:
 
     A relative path starts in the working directory or, if the result is not shared, in a shared directory.
     """
+    if "\0" in path:
+        raise InvalidRequest(f"{path!r} is not a path: it contains a NUL character")
     try:
         found = real_path(path)
     except FileNotFoundError as error:

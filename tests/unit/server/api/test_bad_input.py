@@ -130,10 +130,13 @@ async def test_a_batch_of_1000_jobs_is_taken_and_one_of_1001_refused(api: Api) -
     ("path", "body", "field"),
     [
         ("/jobs", b'{"jobs": [%s{}]}' % (b"{}," * 5_000_000), "jobs"),
-        ("/jobs/graph", b'{"requests": [{"jobs": [%s{}]}]}' % (b"{}," * 5_000_000), "jobs"),
+        ("/jobs/graph", b'{"requests": [{"jobs": [%s{}]}]}' % (b"{}," * 5_000_000), "requests"),
+        ("/jobs/graph", b'{"requests": [%s{}]}' % (b'{"jobs":[]},' * 1_000_000), "requests"),
+        ("/missing-blobs", b'{"digests": [%s""], "digests": []}' % (b'"ab",' * 3_000_000), "digests"),
+        ("/functions/f/jobs", b'{"args": [%s[]]}' % (b"[[[[]]]]," * 1_500_000), "args"),
         ("/jobs/wait", b'{"ids": [%s""]}' % (b'"",' * 5_000_000), "ids"),
     ],
-    ids=["jobs", "graph", "wait"],
+    ids=["jobs", "graph", "requests", "repeated field", "arguments", "wait"],
 )
 async def test_a_list_that_is_too_long_is_refused_before_it_is_read(
     api: Api, path: str, body: bytes, field: str

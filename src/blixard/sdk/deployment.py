@@ -11,6 +11,7 @@ import msgspec
 
 from blixard.client.async_client import AsyncClient
 from blixard.domain.payload import Encoding
+from blixard.domain.values.option_values import Key, check_option_values, parse_optional_key
 from blixard.domain.values.typed_json import find_types
 from blixard.errors import InvalidRequest
 from blixard.protocol.jobs.functions import (
@@ -73,7 +74,7 @@ class CallOptions(TypedDict, total=False):
     id: str
     delay: float | dt.timedelta
     priority: int
-    sequence: str
+    sequence: Key
 
 
 class DeployedFunction:
@@ -92,9 +93,12 @@ class DeployedFunction:
         for name in changes.keys() - CallOptions.__optional_keys__:
             hint = "only id, delay, priority and sequence can change; set others where the function is declared"
             raise InvalidRequest(f"a deployed function has no option {name!r}", field=name, hint=hint)
+        check_option_values(changes)
         if isinstance(delay := changes.get("delay"), dt.timedelta):
             changes["delay"] = delay.total_seconds()
-        return DeployedFunction(self._connection, self.name, {**self._options, **changes}, self._encoding)
+        options = {**self._options, **changes}
+        options["sequence"] = parse_optional_key("sequence", options.get("sequence"))
+        return DeployedFunction(self._connection, self.name, options, self._encoding)
 
     def submit(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
         """Durably submit a call. Raises ``NotFound``, or ``InvalidRequest`` if it does not match the parameters."""

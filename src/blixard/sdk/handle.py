@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
+from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast  # Jobs yield arbitrary values.
 
@@ -17,6 +18,7 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import check_loadable
 from blixard.domain.state_machine import JobState
+from blixard.domain.values.option_values import Key, check_option_type, parse_optional_key
 from blixard.domain.values.typed_json import attach_types, find_types
 from blixard.errors import StreamRestarted
 from blixard.local_paths import parse_local_path
@@ -130,6 +132,8 @@ class JobHandle(Parent, Generic[R_co]):
         client: AsyncClient,
         timeout: float | None,  # noqa: ASYNC109 - named as in asyncio
     ) -> tuple[JobResult, bytes | None]:
+        if timeout is not None:
+            check_option_type("timeout", timeout, Real, "a number of seconds")
         if self._result is None and self._is_installed and current_workflow() is None:
             end = await wait_for_app(client, self.id, timeout)
         else:
@@ -192,6 +196,8 @@ class JobHandle(Parent, Generic[R_co]):
 
         Jobs keep the options they were submitted with. A warning lists any that the new code has changed.
         """
+        check_option_type("new_code", new_code, bool | str | os.PathLike, "a boolean or a path")
+        check_option_type("reopen", reopen, Iterable, "an id or a list of ids")
         self._result = None
         children = [reopen] if isinstance(reopen, str) else list(reopen)
         if (pipeline or children) and new_code is False:
@@ -212,14 +218,14 @@ class JobHandle(Parent, Generic[R_co]):
         # A workflow's child is not listed, because the workflow is retried in its place.
         return next((job.state for job in retried if job.id == self.id), None) or self.state()
 
-    def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
+    def signal(self, name: str, value: object = None, *, key: Key | None = None) -> None:
         """Send a signal, which the job receives with ``wait_for(name)``.
 
         The signal is stored durably, so it can be sent before the job waits. ``key`` is an idempotency key:
         repeating it does not send a second signal. Raises ``ValueRefused`` if the value cannot be serialized, and
         ``InvalidTransition`` if the job has finished.
         """
-        data = encode_signal(value, self._encoding)
+        data, key = encode_signal(value, self._encoding), parse_optional_key("key", key)
         self.client.signal(self.id, SignalRequest(name=name, value=msgspec.Raw(data), key=key, types=find_types(data)))
 
     def _decode_page(self, page: StreamPage, returns: Converter | None) -> Iterator[Any]:

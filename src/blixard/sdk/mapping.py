@@ -25,6 +25,7 @@ from blixard.domain.job_io.headers import measure_headers
 from blixard.domain.job_io.log import INPUTS_EVICTED, MESSAGE_PREFIX, WARM_EXIT
 from blixard.domain.rules.batch import batch_job_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
+from blixard.domain.values.option_values import check_option_values
 from blixard.errors import BlixardError, BlobNotFound, InvalidRequest, WaitTimedOut
 from blixard.protocol.jobs import BatchResults, BatchView, JobResult
 from blixard.sdk.awaiting.deadline import Deadline
@@ -403,6 +404,7 @@ def check_window(size: object) -> int:
     """Validate and return ``max_in_flight``. Raises ``InvalidRequest``."""
     if (workflow := current_workflow()) is not None:
         workflow.refuse("max_in_flight")
+    check_option_values({"max_in_flight": size})
     if isinstance(size, bool) or not isinstance(size, int) or not 1 <= size <= MAX_IN_FLIGHT:
         raise InvalidRequest(
             f"max_in_flight must be an integer between 1 and {MAX_IN_FLIGHT}, got {size!r}",
@@ -417,6 +419,7 @@ def check_timeout(timeout: object) -> None:
         return
     if (workflow := current_workflow()) is not None:
         workflow.refuse("timeout")
+    check_option_values({"timeout": timeout})
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
         raise InvalidRequest(
             f"timeout must be a non-negative number of seconds, got {timeout!r}",

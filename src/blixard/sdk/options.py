@@ -41,7 +41,14 @@ from blixard.domain.spec import (
     replace_image,
 )
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
-from blixard.errors import InvalidRequest, LimitExceeded
+from blixard.domain.values.option_values import (
+    Key,
+    check_field_types,
+    check_option_values,
+    parse_key,
+    parse_optional_key,
+)
+from blixard.errors import InvalidRequest, LimitExceeded, unencodable_error
 from blixard.sdk.empty_paths import empty_path_error
 from blixard.sdk.parent import Parent
 from blixard.sdk.submitting.arguments import BoundCall
@@ -77,9 +84,9 @@ class OptionArguments(TypedDict, total=False):
     labels: Mapping[str, str]
     prefers: Mapping[str, str]
     resources: Mapping[str, int]
-    sticky: str | None
+    sticky: Key | None
     limits: Sequence[Limit | str]
-    share: Share | str | None
+    share: Share | Key | None
     cpus: float
     memory_mb: int
     nice: int
@@ -99,10 +106,10 @@ class OptionArguments(TypedDict, total=False):
     max_missed: int
     overlap: str
     jitter: float
-    unique_key: str | None
+    unique_key: Key | None
     unique_scope: str | float | dt.timedelta
     unique_policy: str
-    sequence: str | None
+    sequence: Key | None
     after: Sequence[Parent | Dependency | str] | Parent | Dependency | str
     max_output_bytes: int
     workflow: bool
@@ -184,8 +191,15 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     def changed(self, arguments: OptionArguments) -> JobOptions:
         """Return a copy with some options replaced. Raises ``InvalidRequest`` for an unknown or invalid option."""
+        try:
+            return self._replace(arguments)
+        except UnicodeEncodeError as error:
+            raise unencodable_error(error) from None
+
+    def _replace(self, arguments: OptionArguments) -> JobOptions:
         changes: dict[str, object] = dict(arguments)
         _check_known(changes)
+        check_option_values(changes)
         if "retries" in changes:
             if "retry" in changes:
                 raise InvalidRequest(
@@ -467,7 +481,7 @@ def _path_list(field: str, value: object) -> tuple[str, ...]:
 
 
 def _path_to_str(field: str, path: object) -> str:
-    if not isinstance(path, str | os.PathLike):
+    if not isinstance(path, str | os.PathLike) or b"\0" in os.fsencode(path):
         raise InvalidRequest(f"{field}: {path!r} is not a path", field=field, hint=_expected_hint(field))
     return os.fspath(path)
 
@@ -607,24 +621,24 @@ def _parse_limits(field: str, value: object) -> tuple[Limit, ...]:
     invalid = [item for item in value if not isinstance(item, str | Limit)]
     if invalid:
         raise InvalidRequest(f"{field}: {invalid[0]!r} is not a limit", field=field, hint=_expected_hint(field))
-    return tuple(Limit(item) if isinstance(item, str) else item for item in value)
+    limits = (Limit(item) if isinstance(item, str) else item for item in value)
+    return tuple(check_field_types(field, Limit(limit.name, parse_key(field, limit.key))) for limit in limits)
 
 
 def _parse_share(field: str, value: object) -> Share | None:
-    if value is None or isinstance(value, Share):
-        return value
-    if not isinstance(value, str):
-        raise InvalidRequest(f"{field}: {value!r} is not a key", field=field, hint=_expected_hint(field))
-    return Share(value)
+    if isinstance(value, Share):
+        return check_field_types(field, Share(parse_key(field, value.key), value.weight))
+    return None if value is None else Share(parse_key(field, value))
 
 
 def _parse_image(field: str, value: object) -> Image | str | None:
     if not isinstance(value, Image | str | None):
         raise InvalidRequest(f"{field}: {value!r} is not an image", field=field, hint=_expected_hint(field))
-    return value.with_absolute_paths() if isinstance(value, Image) else value
+    return check_field_types(field, value).with_absolute_paths() if isinstance(value, Image) else value
 
 
 _READERS: Mapping[str, Callable[[str, object], object]] = {
+    **dict.fromkeys(("sticky", "unique_key", "sequence"), parse_optional_key),
     "limits": _parse_limits,
     "share": _parse_share,
     "image": _parse_image,
@@ -651,7 +665,7 @@ def merge_retry_filters(changes: dict[str, object], before: RetryPolicy) -> None
     for field in ("retry_on", "no_retry_on"):
         kinds = changes.pop(field) if field in changes else getattr(policy, field)
         policy = msgspec.structs.replace(policy, **{field: _exception_names(field, kinds)})
-    changes["retry"] = policy
+    changes["retry"] = check_field_types("retry", policy)
 
 
 def _exception_names(field: str, kinds: object) -> tuple[str, ...]:

@@ -25,6 +25,7 @@ from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.options import SANDBOX_OPTIONS, read_spec
 from blixard.domain.spec import JobSpec
 from blixard.domain.values.json_view import JsonView
+from blixard.domain.values.option_values import Key
 from blixard.errors import BlixardError, CommandFailed, InvalidRequest
 from blixard.protocol.boxes import (
     CreateSandboxRequest,
@@ -57,7 +58,7 @@ class SandboxOptions(TypedDict, total=False):
     input: Sequence[str | os.PathLike[str]] | Mapping[str, str | os.PathLike[str]]
     labels: Mapping[str, str]
     limits: Sequence[Limit | str]
-    share: Share | str | None
+    share: Share | Key | None
     cpus: float
     memory_mb: int
     image: Image | str

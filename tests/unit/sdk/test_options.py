@@ -463,7 +463,7 @@ def test_what_was_uploaded_and_is_gone_is_sent_again(store: Store, tmp_path: Pat
         ({"limits": "api"}, "limits"),
         ({"limits": [3]}, "limits"),
         ({"limits": ["no name"]}, "limits"),
-        ({"share": 7}, "share"),
+        ({"share": 0.5}, "share"),
         ({"share": Share("a", weight=0)}, "share"),
         ({"resources": {"gpu": "two"}}, "resources"),
         ({"resources": {"cpus": 2}}, "resources"),

@@ -176,7 +176,7 @@ def test_deployed_call_sets_its_key():
     assert [job.options.sequence for job in jobs][:2] == ["a", "b"]
 
 
-@pytest.mark.parametrize("key", ["", " ", "a\nb", "k" * 256, 7])
+@pytest.mark.parametrize("key", ["", " ", "a\nb", "k" * 256, 7.0])
 def test_invalid_key(key):
     with pytest.raises(InvalidRequest) as caught:
         plain.options(sequence=key)

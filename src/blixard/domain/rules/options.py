@@ -471,9 +471,9 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             means="longest random delay of a tick's job",
         ),
         "unique_key": Option(
-            kind="`str`",
+            kind="key",
             default="none",
-            takes="1 to 255 printable characters",
+            takes="a key of 1 to 255 printable characters",
             means="deduplication key, held by at most one job per namespace "
             "([unique jobs](../how-to/limits.md#deduplicate-jobs))",
         ),

@@ -106,6 +106,8 @@ def encode_form(form: Any) -> bytes:
         return encode_plain(form)
     except UnicodeEncodeError as error:
         raise NotCarried(f"the value cannot be encoded as UTF-8: {error}") from None
+    except ValueError as error:  # an integer with more digits than Python converts
+        raise NotCarried(f"the value cannot be encoded: {error}") from None
 
 
 def write_inline(converter: Converter, value: Any) -> Any:

@@ -24,6 +24,7 @@ from blixard.domain.state_machine import JobState, StateWord, expand_states
 from blixard.domain.step import StepKind
 from blixard.domain.text.quantities import plural
 from blixard.domain.values.json_view import JsonView
+from blixard.domain.values.option_values import parse_optional_key
 from blixard.protocol.route import Position
 from blixard.protocol.tree import AwaitedChildren
 
@@ -283,6 +284,8 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "states", expand_states(self.states))
+        for name in ("key", "sequence"):
+            msgspec.structs.force_setattr(self, name, parse_optional_key(name, getattr(self, name)))
 
     @property
     def is_search(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar  # The constructor passes its argume
 
 from blixard.domain.outcome import AttemptError, OutcomeKind
 from blixard.domain.state_machine import JobState
+from blixard.domain.values.option_values import Key
 from blixard.errors import InvalidRequest, JobFailed, JobNotFound, Unavailable, WaitTimedOut
 from blixard.protocol.jobs import JobDetail, WhyView
 from blixard.sdk.app import INSTALLED_PATIENCE, App
@@ -109,7 +110,7 @@ class OutboxHandle(JobHandle[R_co]):
     def cancel(self) -> JobState:
         return self._call_when_relayed(super().cancel)
 
-    def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
+    def signal(self, name: str, value: object = None, *, key: Key | None = None) -> None:
         self._call_when_relayed(partial(super().signal, name, value, key=key))
 
     def why(self) -> WhyView:

@@ -17,7 +17,7 @@ def parse_timing(schedule: object, timezone: str = "UTC", *, check: bool = True)
         schedule = schedule.total_seconds()
     if isinstance(schedule, str):
         timing = Timing(cron=schedule, timezone=timezone)
-    elif isinstance(schedule, int | float) and not isinstance(schedule, bool) and schedule == int(schedule):
+    elif isinstance(schedule, int | float) and not isinstance(schedule, bool) and schedule % 1 == 0:
         timing = Timing(every=int(schedule))
     else:
         raise InvalidRequest(

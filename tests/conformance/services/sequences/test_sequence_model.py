@@ -18,8 +18,12 @@ from tests.seeds import seeded
 STEPS = 150
 MAX_UNFINISHED = 15
 """With more jobs than this, a history submits none, so that its sequences keep moving."""
-CI_SEEDS = (0, 12)
-"""The first has a retry that would create a cycle. In the second, a job needs the place of a waiting workflow."""
+CI_SEEDS = {
+    0: "a retry would create a cycle",
+    12: "a job needs the place of a waiting workflow",
+    60: "a cancelled job is deleted before its child is cancelled",
+    97: "a reopened descendant is the first of its sequence",
+}
 
 
 @pytest.fixture(params=STORES)

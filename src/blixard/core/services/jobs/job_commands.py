@@ -157,8 +157,8 @@ class JobCommandService:
         run_now = None if keep_time else job_id
         write = partial(self._jobs.retry_levels, namespace, now=now, run_now=run_now, preceding=turn)
         reopened = await self._retries.reopen(namespace, [[job_id]], write) > 0
-        if reopened and before.sequence is not None:
-            await self._resolver.resolve()
+        if reopened:
+            await self._resolver.resolve()  # A reopened job or descendant may be the first of its sequence.
         requeued = reopened or (not keep_time and await self._jobs.run_now(namespace, job_id, now))
         job = await self._jobs.find_by_id(namespace, job_id)
         if job is None:

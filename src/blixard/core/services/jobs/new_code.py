@@ -168,8 +168,7 @@ class NewCodeService:
         reopened = 0
         for part in chunk_levels([job.id for job in level] for level in levels):
             reopened += await self._retries.reopen(namespace, part, write)
-        if any(job.sequence for level in levels for job in level):
-            await self._resolver.resolve()
+        await self._resolver.resolve()  # A reopened job or descendant may be the first of its sequence.
         if not reopened:  # A concurrent call has already retried these jobs.
             raise InvalidTransition(
                 job_id, "no longer failed", "retried", hint="only failed and cancelled jobs can be retried"

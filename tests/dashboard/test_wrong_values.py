@@ -2,12 +2,15 @@
 
 import itertools
 
+import pytest
+
 from tests.dashboard.full_store import LAST, open_all, open_full_store, path_of
-from tests.support.wrong_values import LONG, TEXT_VALUES, choose_cases
+from tests.support.wrong_values import LONG, TEXT_VALUES, choose_cases, no_network  # noqa: F401 -- a fixture
 
 MAX_URL_TEXT = 5_000
 
 
+@pytest.mark.usefixtures("no_network")
 async def test_a_form_accepts_a_wrong_value_or_refuses_it(tmp_path):
     async with open_full_store(tmp_path) as store:
         visitor = await store.log_in("owner")

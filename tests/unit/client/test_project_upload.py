@@ -157,7 +157,35 @@ def test_git_cannot_answer(rules, has_git, monkeypatch):
         monkeypatch.setenv("PATH", "missing")
     assert list_uploaded() == {"own_shop/__init__.py"}
     assert f"{rules} ignores; make `git status` work" in notices.describe_upload(bundle_job().project)
-    assert set(get_bundler().bundle_command().files) == PACKAGE
+    with pytest.raises(InvalidRequest, match=r"a\.sql would be uploaded"):
+        get_bundler().bundle_command()
+    write("pyproject.toml", f'{VIRTUAL}dynamic = ["dependencies"]')
+    with pytest.raises(InvalidRequest, match=r"a\.sql would be uploaded"):
+        scan_files(Image(lock="pyproject.toml"))
+
+
+@pytest.mark.parametrize("pattern", ["*.sq[l]", "sql/", "/src/own_shop/sql", "**/sql/*", "src/**/own_shop/**/a.sql  "])
+def test_a_match_is_refused_without_git(pattern):
+    write(".git", "damaged")
+    write(".gitignore", f"# Private\r\n{pattern}\r\n")
+    with pytest.raises(InvalidRequest, match=r"a\.sql would be uploaded"):
+        get_bundler().bundle_command()
+
+
+def test_a_source_archive_needs_no_git(monkeypatch):
+    write(".git", "damaged")
+    write(".gitignore", "archive/\n/archive/*.log\n")
+    write("archive/.gitignore", "#a.sql\n\n!flow.py\n/sql\nbuild/\n*.py[cod]\n.env\n*.egg-info/\n_version.py\n")
+    monkeypatch.chdir("archive")
+    write("pyproject.toml", INSTALLED)
+    for name in (*PACKAGE, "own_shop/.env", "own_shop/_version.py", "own_shop/__pycache__/a.pyc"):
+        write(f"src/{name}")
+    write("settings.pyc")
+    assert set(get_bundler().bundle_command().files) == {*PACKAGE, "own_shop/_version.py"}
+    Path("settings.pyc").unlink()
+    write("own_shop.egg-info/PKG-INFO")
+    write("pyproject.toml", f'{VIRTUAL}dynamic = ["dependencies"]')
+    assert "no static dependencies" in str(scan_files(Image(lock="pyproject.toml")).found.files.notes)
 
 
 def ignore(patterns, directory="."):

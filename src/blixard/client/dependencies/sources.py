@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 import os
 import re
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from blixard.client.dependencies.ignore_files import IgnoreFile, iter_gitignores
 from blixard.client.dependencies.upload_rules import MANIFEST, UploadRules
+from blixard.errors import InvalidRequest
 from blixard.execution.bundling.archive import UncheckedFilesError
 from blixard.greenlets import unpatched
 
@@ -35,7 +38,8 @@ def _is_visible(path: Path) -> bool:
 class SourceTree:
     """A directory of a project.
 
-    If Git cannot apply a .gitignore to a file, it is listed, or with ``strict``, ``UncheckedFilesError`` is raised.
+    If Git cannot apply a .gitignore, ``InvalidRequest`` is raised for a file that its patterns may match. With
+    ``strict``, ``UncheckedFilesError`` is raised for any file.
     """
 
     def __init__(self, directory: Path, rules: UploadRules, *, strict: bool = False) -> None:
@@ -44,6 +48,8 @@ class SourceTree:
         self._strict = strict
         self._ignored: set[Path] = set()
         self._is_checked: dict[Path, bool] = {}
+        self._list_gitignores = functools.cache(lambda here: list(iter_gitignores(here)))
+        self._read_gitignore = functools.cache(lambda path: IgnoreFile(path, rules.directory))
         self.withheld: list[Path] = []
         """The private files that release 0.5 uploaded: links, and ignored modules named like version files."""
         self.left_out: set[Path] = set()
@@ -87,10 +93,10 @@ class SourceTree:
                     for name in entries
                     if name not in _NOT_SOURCES and select(here / name) and not (here / name / "pyvenv.cfg").exists()
                 ]
-            if names and (rules := self._find_unchecked_rules(here)):
-                raise UncheckedFilesError(f"Git cannot tell which files {rules} ignores")
-            paths = (here / name for name in names)
-            yield from (path for path in paths if path.is_file() and path.resolve().is_relative_to(root))
+            for path in (here / name for name in names):
+                if path.is_file() and path.resolve().is_relative_to(root):
+                    self._check_ignore_rules(path)
+                    yield path
 
     def _read_ignored(self, here: Path) -> None:
         """Find what Git ignores in a directory. Its parents must have been read."""
@@ -103,8 +109,30 @@ class SourceTree:
         else:
             self._is_checked[here] = self._is_checked[here.parent]
 
-    def _find_unchecked_rules(self, here: Path) -> Path | None:
-        return _find_gitignore(here) if self._strict and not self._is_checked[here] else None
+    def _check_ignore_rules(self, file: Path) -> None:
+        if (rules := self._find_unchecked_rules(file)) is None:
+            return
+        if self._strict:
+            raise UncheckedFilesError(f"Git cannot tell which files {rules} ignores")
+        raise InvalidRequest(
+            f"{file} would be uploaded, but it matches {rules}, and Git cannot tell whether it is ignored",
+            field="image.lock",
+            hint="make `git status` work in that directory, by installing Git or running `git init`; "
+            "or remove the file or its pattern",
+        )
+
+    def _find_unchecked_rules(self, file: Path) -> Path | None:
+        """Return a .gitignore that may cover a file, unless Git has been able to apply it."""
+        if self._is_checked[file.parent]:
+            return None
+        for rules in self._list_gitignores(file.parent):
+            if self._strict or (self._read_gitignore(rules).may_ignore(file) and not self._is_build_metadata(file)):
+                return rules
+        return None
+
+    def _is_build_metadata(self, file: Path) -> bool:
+        """Return whether a build backend has generated a file. Source archives have these beside their .gitignore."""
+        return file.parent.suffix == ".egg-info" or _is_version_file(file, self._rules.directory)
 
     def _is_ignored(self, path: Path) -> bool:
         return path in self._ignored and not _is_version_file(path, self._rules.directory)
@@ -119,7 +147,7 @@ class SourceTree:
             is_hidden = not (_is_visible(path) or self._rules.is_included(path) or self._rules.is_included(link))
             if is_hidden or name == ".git" or self._is_ignored(path):
                 return True
-        return self._rules.is_excluded(path) or self._find_unchecked_rules(path.parent) is not None
+        return self._rules.is_excluded(path) or self._find_unchecked_rules(path) is not None
 
 
 def _is_version_file(path: Path, project: Path) -> bool:
@@ -156,13 +184,3 @@ def _read_if_possible(path: Path) -> str:
     with contextlib.suppress(OSError):
         return path.read_text("utf-8-sig", "replace")
     return ""
-
-
-def _find_gitignore(directory: Path) -> Path | None:
-    """Return the nearest .gitignore in or above a directory, without leaving its repository."""
-    for each in (directory, *directory.parents):
-        if (each / ".gitignore").is_file():
-            return each / ".gitignore"
-        if (each / ".git").exists():
-            break
-    return None

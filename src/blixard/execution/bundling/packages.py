@@ -26,7 +26,7 @@ class PackageSearch(msgspec.Struct, kw_only=True):
     """Collects what a ``PackageLister`` finds besides the files to upload."""
 
     strict: bool
-    """Whether to raise ``UncheckedFilesError`` instead of listing files that Git might ignore."""
+    """Whether to raise ``UncheckedFilesError`` for any file that Git cannot check against a .gitignore."""
     watched: set[Path]
     """The paths that affect the list."""
     hidden: set[Path] = set()

@@ -16,6 +16,7 @@ from blixard.client.jobs import JobCalls
 from blixard.domain.state_machine import JobState
 from blixard.errors import StoreUnavailable
 from blixard.protocol.bulk import BulkAction, BulkReply, BulkRequest
+from blixard.protocol.jobs import SearchReport
 from tests.unit.cli.conftest import Shell
 
 
@@ -59,6 +60,18 @@ def test_repeated_filters_are_refused(shell, asked, command):
         assert said.code == 2
         assert f"{flag} takes one value" in said.err
     assert asked == []
+
+
+@pytest.mark.parametrize("command", ["cancel", "prune"])
+@pytest.mark.parametrize(("unsearched", "code"), [({}, 0), ({"too_large": 1}, 1), ({"encoded": 1}, 1)])
+def test_an_incomplete_search_is_a_failure(shell, command, unsearched, code):
+    async def answer(request):
+        return BulkReply(matched={}, changed=0, samples=[], cursor=None, search=SearchReport(checked=3, **unsearched))
+
+    shell.on_connect = lambda client: setattr(client, "on_bulk", answer)
+    assert shell.run(command, "--contains", "ann", "--dry-run").code == 0
+    said = shell.run("--quiet", command, "--contains", "ann")
+    assert (said.code, "may contain the text" in said.err) == (code, bool(code))
 
 
 def test_equal_values_and_states_may_repeat(shell, asked):

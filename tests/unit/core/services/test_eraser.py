@@ -70,3 +70,14 @@ async def test_a_wal_that_stays_is_an_error(plane, tmp_path, monkeypatch, reader
         (tmp_path / ".blixard.db-litestream").mkdir()
     with pytest.raises(Conflict, match=f"because {reader} "):
         await plane.erase_copies()
+
+
+async def test_earlier_copies_of_the_store_are_counted_and_kept(plane, tmp_path):
+    (tmp_path / "blobs.moved-empty/ab").mkdir(parents=True)
+    assert "kept_copies" not in await plane.erase_copies()
+    names = ("blixard.db.before-cluster", "blobs.moved-1f3a/ab/blob", "store/former-node-2/logs/wal")
+    for name in names:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    assert (await plane.erase_copies())["kept_copies"] == 3
+    assert all((tmp_path / name).exists() for name in names)

@@ -23,6 +23,8 @@ async def erase_copies(core: Core) -> dict[str, int]:
     if (data_dir := core.config.data_dir) is None:
         return counts
     counts["cached_blobs"] = await _erase_caches(core, data_dir)
+    if copies := await asyncio.to_thread(_count_former_copies, data_dir):
+        counts["kept_copies"] = copies
     if isinstance(core.database, ErasingDatabase) and not await core.database.erase_wal():
         reader = "Litestream" if is_replicated(data_dir) else "a backup or another program"
         raise Conflict(
@@ -30,6 +32,13 @@ async def erase_copies(core: Core) -> dict[str, int]:
             hint="run `blixard prune --unused` again when that has finished or is stopped",
         )
     return counts
+
+
+def _count_former_copies(data_dir: Path) -> int:
+    """Count what a move to a cluster or an object store has set aside. Only the user knows if it is still needed."""
+    patterns = ("blixard.db.before-cluster*", "blobs.moved-*", "store/former-node-*")
+    copies = (path for pattern in patterns for path in data_dir.glob(pattern))
+    return sum(copy.is_file() or any(map(Path.is_file, copy.rglob("*"))) for copy in copies)
 
 
 async def _erase_caches(core: Core, data_dir: Path) -> int:

@@ -70,6 +70,24 @@ def test_a_person_who_types_the_command_is_told_what_it_is_for(tmp_path: Path) -
     assert terminal.close() == 0
 
 
+def test_a_shared_directory_does_not_share_the_data_directory_in_it(tmp_path: Path) -> None:
+    (tmp_path / "notes.txt").write_text("shared")
+    agent = Agent(tmp_path, "--share", str(tmp_path))
+    try:
+        agent.use("write_file", path="new/data/planted", text="")
+        (tmp_path / "data/private.txt").write_text("private")
+        (tmp_path / "alias").symlink_to("data")
+        for source in ("data", "data/private.txt", "alias/private.txt"):
+            assert "Blixard's own data" in str(agent.use("copy_in", source=str(tmp_path / source)))
+        agent.use("copy_in", source=str(tmp_path), target="copy")
+        assert agent.use("run_command", command="cat copy/notes.txt; test ! -e copy/data") == ("shared", "exit code 0")
+        assert "Left alone" in agent.use("copy_out", source="new", target=str(tmp_path))[0]
+        assert agent.use("copy_out", source="new/data/planted", target=str(tmp_path / "alias"))[0] == "error"
+        assert not (tmp_path / "data/planted").exists()
+    finally:
+        agent.close()
+
+
 def test_the_next_session_of_a_project_goes_on_with_its_files(tmp_path: Path) -> None:
     first = Agent(tmp_path)
     assert first.use("run_command", command="echo kept > note; exit 3") == ("exit code 3",) * 2

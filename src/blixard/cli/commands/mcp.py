@@ -60,6 +60,7 @@ def mcp(
     from blixard.cli.parsing.quantities import parse_seconds, parse_share
     from blixard.cli.run.submission import make_spec
     from blixard.client.blocking import Client
+    from blixard.config.private_paths import find_private_paths
     from blixard.protocol.boxes import check_supported
     from blixard.server.mcp.limits import AgentLimits
     from blixard.server.mcp.server import McpServer
@@ -80,6 +81,7 @@ def mcp(
     limits = AgentLimits(
         spec=spec,
         shared=tuple(directories),
+        private=find_private_paths(ctx.obj.config.settings, os.environ),
         max_sandboxes=max_sandboxes,
         idle_timeout=parse_seconds(idle, "--idle"),
         jobs=not no_jobs,

@@ -17,11 +17,13 @@ class AgentLimits(msgspec.Struct, frozen=True, kw_only=True):
     - ``spec``: the permissions of sandboxes and jobs, expressed as a job spec.
     - ``shared``: the host directories available for copying. None for a remote agent, which cannot copy files and gets
       its limits from the server URL.
+    - ``private``: Blixard's own paths, which are not shared with the directories above them.
     - ``is_served``: whether a server runs the jobs, so that they outlive the session.
     """
 
     spec: JobSpec
     shared: tuple[Path, ...] | None = ()
+    private: tuple[str, ...] = ()
     max_sandboxes: int = 10
     idle_timeout: float = DEFAULT_IDLE_SECONDS
     jobs: bool = True

@@ -31,6 +31,7 @@ from blixard.sdk.sandbox import Commands, Program, Sandbox
 from blixard.sdk.sandbox_requests import build_command_request, request_from_spec
 from blixard.server.mcp.copying.copy_in import copy_in
 from blixard.server.mcp.copying.copy_out import copy_out
+from blixard.server.mcp.copying.private_files import PrivateFiles
 from blixard.server.mcp.copying.record_store import RecordStore
 from blixard.server.mcp.following import RunningProgram, build_status_text
 from blixard.server.mcp.images import fit_image, read_image
@@ -200,6 +201,7 @@ class Toolset:
         self._prefix = f"{PREFIX}{_short_hash(owner)}." if owner else PREFIX
         self._client = client
         self._limits = limits
+        self._private = PrivateFiles(limits.private, limits.shared or ())
         self._project = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', project.name)[:40] or 'project'}-{_short_hash(str(project))}"
         self._create_lock = threading.Lock()
         self._running: dict[str, RunningProgram] = {}
@@ -575,12 +577,12 @@ class Toolset:
         source = resolve_shared_path(params.source, self._limits)
         target = source.name if params.target is None else params.target
         files = self._open_files(params.sandbox, call)
-        return [text_block(copy_in(files, self._records, source, target or ".", params.exclude))]
+        return [text_block(copy_in(files, self._records, source, target or ".", params.exclude, self._private))]
 
     def _copy_out(self, params: CopyOut, call: ToolCall) -> list[Object]:
         target = resolve_shared_path(params.target, self._limits)
         files = self._open_files(params.sandbox, call)
-        return [text_block(copy_out(files, self._records, params.source, target, params.exclude))]
+        return [text_block(copy_out(files, self._records, params.source, target, params.exclude, self._private))]
 
 
 def _short_hash(text: str) -> str:

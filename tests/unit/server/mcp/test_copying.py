@@ -14,6 +14,7 @@ from blixard.server.mcp import sandbox_files
 from blixard.server.mcp.copying import copy_out, host_files, record
 from blixard.server.mcp.copying.copy_in import copy_in
 from blixard.server.mcp.copying.exclusion import is_excluded
+from blixard.server.mcp.copying.private_files import PrivateFiles
 from blixard.server.mcp.copying.record_store import RecordStore
 from tests.support.host import run_as_ordinary_user
 from tests.unit.server.mcp.local_sandbox import Project, put, read_tree
@@ -44,6 +45,12 @@ def test_copy_in_keeps_modes_links_and_empty_directories(project):
     assert [str((project.box / name).readlink()) for name in ("relative", "absolute")] == [odd, "a"]
     assert not {"outside", ".venv"} & {path.name for path in project.box.iterdir()}
     assert report.splitlines()[1:] == ["Excluded: .venv", "Skipped links that leave the directory: outside"]
+
+
+def test_a_private_directory_can_be_shared_by_name(tmp_path):
+    private = PrivateFiles([str(tmp_path / "data")], [tmp_path, tmp_path / "data/export"])
+    names = ("data", "DATA/secret.key", "data/export", "data/export/a", "database")
+    assert [name for name in names if tmp_path / name in private] == ["data", "DATA/secret.key"]
 
 
 def test_copy_in_replaces_a_former_link(project):

@@ -9,24 +9,37 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from blixard.domain.text.quantities import plural
-from blixard.errors import InvalidRequest
+from blixard.errors import Forbidden, InvalidRequest
 from blixard.sdk.async_sandbox import next_batch
 from blixard.sdk.copying.local_tree import LocalTree
 from blixard.server.mcp.copying.exclusion import is_excluded
 from blixard.server.mcp.copying.host_files import read_link_version
+from blixard.server.mcp.copying.private_files import NO_PRIVATE_FILES, PrivateFiles
 from blixard.server.mcp.copying.record import DIRECTORY, CopyRecord, Version
 from blixard.server.mcp.copying.record_store import RecordStore
 from blixard.server.mcp.sandbox_files import SandboxFiles, check_entry_count
 from blixard.server.mcp.text import describe_groups
 
 
-def copy_in(files: SandboxFiles, records: RecordStore, source: Path, target: str, exclude: Sequence[str] = ()) -> str:
+def copy_in(
+    files: SandboxFiles,
+    records: RecordStore,
+    source: Path,
+    target: str,
+    exclude: Sequence[str] = (),
+    private: PrivateFiles = NO_PRIVATE_FILES,
+) -> str:
     """Copy the resolved path ``source`` to ``target``, and return a report."""
+    if source in private:
+        raise Forbidden(f"{source} is part of Blixard's own data or credentials, which are not shared with you")
     tree = LocalTree()
 
     def is_wanted(name: str) -> bool:
         files.check_cancelled()
         check_entry_count(len(tree.files) + len(tree.directories) + len(tree.links))
+        if source / name in private:
+            tree.skipped["Skipped Blixard's own data and credentials"].append(name)
+            return False
         if excluded := is_excluded(name, exclude):
             tree.skipped["Excluded"].append(name)
         return not excluded

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from blixard.core.storage.files.blobs import BlobSource, BlobStore
-from blixard.domain.rules.blob_sizes import SMALL_BLOB_BYTES
+from blixard.domain.rules.limits import SMALL_BLOB_BYTES
 from blixard.errors import BlobNotFound, InvalidRequest, LimitExceeded
 from tests.conformance.storage.conftest import BlobStoreMaker
 

@@ -11,7 +11,7 @@ import msgspec
 
 from blixard.client.inputs.scan import DirectoryScan, LocalFile
 from blixard.domain.job_io.manifest import Manifest, ManifestFile, check_manifest_size
-from blixard.domain.rules.blob_sizes import SMALL_BLOB_BYTES
+from blixard.domain.rules.limits import SMALL_BLOB_BYTES
 from blixard.errors import InvalidRequest
 from blixard.protocol.transport.blob_batches import split_batches
 from blixard.protocol.transport.file_bodies import HashedPath

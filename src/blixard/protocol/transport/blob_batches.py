@@ -6,8 +6,7 @@ import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import TypeVar
 
-from blixard.domain.rules.blob_sizes import MAX_BLOB_BATCH_BYTES, SMALL_BLOB_BYTES
-from blixard.domain.rules.limits import MAX_BLOBS_PER_LOOKUP
+from blixard.domain.rules.limits import MAX_BLOB_BATCH_BYTES, MAX_BLOBS_PER_LOOKUP, SMALL_BLOB_BYTES
 from blixard.protocol.blobs import BlobContents, BlobList
 
 ENTRY_BYTES = 80

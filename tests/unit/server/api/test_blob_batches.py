@@ -15,8 +15,7 @@ from blixard.client.inputs.upload import upload_directory
 from blixard.client.links.http_link import ServerAddress
 from blixard.core.services.clock import SystemClock
 from blixard.domain.lease import AttemptRef
-from blixard.domain.rules.blob_sizes import MAX_BLOB_BATCH_BYTES, SMALL_BLOB_BYTES
-from blixard.domain.rules.limits import MAX_BLOBS_PER_LOOKUP
+from blixard.domain.rules.limits import MAX_BLOB_BATCH_BYTES, MAX_BLOBS_PER_LOOKUP, SMALL_BLOB_BYTES
 from blixard.errors import BlobNotFound, StoreUnavailable
 from blixard.execution.worker.artifacts import ArtifactShipper
 from blixard.execution.worker.gateways.http_gateway import HttpGateway

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from blixard.core.storage.files.blobs import BlobInfo, BlobInTransit, BlobSource, BlobStore, ensure_each
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.manifest import check_manifest_size, parse_manifest
-from blixard.domain.rules.blob_sizes import MAX_BLOB_BATCH_BYTES
 from blixard.domain.rules.features import Feature
+from blixard.domain.rules.limits import MAX_BLOB_BATCH_BYTES
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, is_default
 from blixard.errors import BlobNotFound
 from blixard.protocol.blobs import BlobContents, BlobList

@@ -17,7 +17,7 @@ from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.protocol.jobs import SubmitRequest
 from blixard.testing.clock import FakeClock
-from tests.conformance.services.sequences.test_deadlocks import LIMITED, start_holder
+from tests.conformance.services.sequences.helpers import LIMITED, start_holder
 from tests.conformance.services.sequences.world import DAY, TABLES
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, call, make_spec, submit
 

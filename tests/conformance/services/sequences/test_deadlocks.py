@@ -9,17 +9,13 @@ from blixard.core.services.maintenance.lender import REST_FACTOR, Lender
 from blixard.domain.dependency import Dependency
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.workflow_call import Suspension, WorkflowCall
-from blixard.domain.job_limits import Limit, LimitRule
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.errors import UnsafeRun
 from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.jobs import JobFilter, OpenBatchRequest, SubmitRequest
-from tests.conformance.services.sequences.test_examples import KEY, get_state, submit_child
+from tests.conformance.services.sequences.helpers import KEY, LIMITED, get_state, start_holder, submit_child
 from tests.conformance.services.worker import NAMESPACE, call, failed, make_spec, submit
 from tests.support.bulk import run_bulk
-
-LIMITED = make_spec(limits=(Limit("api"),))
-HOLDER = make_spec("flow", workflow=True, limits=(Limit("api"),))
 
 
 def describe_map(name, total):
@@ -31,12 +27,6 @@ async def submit_map(plane, name, spec, jobs):
     batch = await plane.batches.open_batch(NAMESPACE, describe_map(name, len(jobs)))
     request = SubmitRequest(spec=spec, jobs=jobs, batch=batch.id, first_index=0)
     return batch.id, (await plane.submissions.submit(NAMESPACE, request)).ids
-
-
-async def start_holder(plane, worker):
-    await plane.limits.set(NAMESPACE, "api", LimitRule(concurrency=1))
-    await submit(plane, spec=HOLDER, id="flow")
-    return await worker.claim_one()
 
 
 async def wait_in_sequence(plane, worker, workflow):

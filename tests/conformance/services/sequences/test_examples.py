@@ -7,28 +7,18 @@ import pytest
 from blixard.core.services.health import check_store
 from blixard.core.storage.database import Statement
 from blixard.domain.job import NewJob
-from blixard.domain.job_io.workflow_call import ChildCalls, ChildSubmission, Suspension, WorkflowCall
+from blixard.domain.job_io.workflow_call import Suspension, WorkflowCall
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.errors import InvalidRequest
 from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.jobs import OpenBatchRequest, SubmitRequest
+from tests.conformance.services.sequences.helpers import KEY, get_state, submit_child
 from tests.conformance.services.worker import NAMESPACE, call, failed, make_spec, submit
 from tests.support.bulk import run_bulk
 from tests.support.services import bear
 
-KEY = "account:7"
 WORKFLOW = make_spec("flow", workflow=True)
 CANCELLED = Outcome(kind=OutcomeKind.CANCELLED)
-
-
-async def get_state(plane, job_id):
-    return (await plane.queries.find_by_id(NAMESPACE, job_id)).state
-
-
-async def submit_child(plane, worker, parent, spec, **fields):
-    await call(
-        plane, worker, parent, WorkflowCall.SUBMIT, ChildSubmission([ChildCalls(spec, [NewJob(id="0", **fields)])])
-    )
 
 
 async def start_child(plane, worker, parent, spec):

@@ -76,6 +76,7 @@ def test_a_trigger_works_in_a_restored_directory_as_before(tmp_path: Path) -> No
     blixard(restored, "restore", str(tmp_path / "copy"))
     shutil.copy(data / "secret.key", restored / "secret.key")
     shutil.rmtree(data)
+    blixard(restored, "store", "resume")
 
     with running(restored, worker=True) as server:
         for secret in (made["secret"], "the sender's own"):

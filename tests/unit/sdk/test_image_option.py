@@ -1,6 +1,7 @@
 """The option ``image`` of a function."""
 
 import os
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -65,3 +66,22 @@ def test_a_map_that_mostly_imports_suggests_forking_once(monkeypatch, caplog, op
             assert list(double.options(**options).map([1, 2])) == [2, 4]
 
     assert caplog.text.count("warm='fork'") == hints
+
+
+@app.job
+def read_input(name):
+    return Path(name).read_text()
+
+
+def test_a_file_that_is_replaced_by_one_of_the_same_size_and_time_is_read_again(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    lock, replacement = tmp_path / "requirements.txt", tmp_path / "new.txt"
+    function = read_input.options(image=blixard.Image(lock=lock.name), input={"copy.txt": lock})
+    with inline(app):
+        for version in (1, 2):
+            replacement.write_text(f"rich=={version}\n")
+            os.utime(replacement, (1, 1))
+            replacement.replace(lock)
+            handle = function.submit("copy.txt")
+            assert app.client.get_blob(app.client.job(handle.id).spec.image.lock) == lock.read_bytes()
+            assert handle.result() == lock.read_text()

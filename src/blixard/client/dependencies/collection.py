@@ -162,9 +162,9 @@ def file_error(path: Path, reason: str, hint: str | None) -> InvalidRequest:
     return InvalidRequest(f"{path}: {reason}", field="image.lock", hint=hint)
 
 
-def _read_stamp(path: Path) -> tuple[int, int] | None:
+def _read_stamp(path: Path) -> tuple[int, ...] | None:
     try:
         status = path.stat()
     except (OSError, ValueError):
         return None
-    return status.st_size, status.st_mtime_ns
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino

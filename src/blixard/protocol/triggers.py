@@ -91,15 +91,15 @@ class TriggerDelivery(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     reason: str | None
 
 
-class DeliveryReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
+class DeliveryReply(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaults=True):
     """The response to a delivery: the job that it started, or the reason why it started no new job.
 
     A redelivery is a ``duplicate``. Its ``job`` is that of the first delivery, and has this ``state`` unless it has
     been deleted.
     """
 
-    job: str | None = None
-    reason: str | None = None
+    job: str | None
+    reason: str | None
     duplicate: bool = False
     state: JobState | None = None
 

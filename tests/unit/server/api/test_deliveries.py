@@ -78,7 +78,7 @@ async def test_a_message_starts_one_job_however_often_it_comes(api: Api) -> None
 async def test_a_redelivery_is_a_duplicate_with_the_state_of_its_job(api):
     path = await add(api)
     first = (await send(api, path)).json()
-    assert (first["duplicate"], first["reason"]) == (False, None)
+    assert first == {"job": first["job"], "reason": None}
     await api.trusted.post(f"/jobs/{first['job']}/cancel")
     again = (await send(api, path)).json()
     assert (again["job"], again["duplicate"], again["state"]) == (first["job"], True, "cancelled")
@@ -278,7 +278,7 @@ async def test_a_quota_refuses_a_message_with_429(api: Api) -> None:
 async def test_a_paused_trigger_forgets_what_comes(api: Api) -> None:
     path = await add(api)
     assert (await api.trusted.post("/triggers/deploy/pause")).json()["state"] == "paused"
-    ignored = {"job": None, "reason": "the trigger is paused", "duplicate": False, "state": None}
+    ignored = {"job": None, "reason": "the trigger is paused"}
     assert (await send(api, path)).json() == ignored
     await api.trusted.post("/triggers/deploy/resume")
     assert (await send(api, path)).status_code == 202

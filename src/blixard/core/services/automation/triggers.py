@@ -289,7 +289,7 @@ class TriggerService:
             if await self._triggers.has_started(found.id, delivery):  # before a pause, or a change of the filters
                 return await self._describe_duplicate(found, delivery)
             await self._record_delivery(found, delivery, kind, DeliveryOutcome.IGNORED, ignore_reason)
-            return DeliveryReply(reason=ignore_reason)
+            return DeliveryReply(job=None, reason=ignore_reason)
         event = msgspec.json.encode(IncomingEvent(kind, delivery, msgspec.Raw(msgspec.json.format(body, indent=-1))))
         try:
             is_new = await self._start(found, trigger, kind, delivery, event)
@@ -298,7 +298,7 @@ class TriggerService:
             raise
         if not is_new:
             return await self._describe_duplicate(found, delivery)
-        return DeliveryReply(job=delivery_job_id(found.id, delivery))
+        return DeliveryReply(job=delivery_job_id(found.id, delivery), reason=None)
 
     async def _describe_duplicate(self, found: StoredTrigger, delivery: str) -> DeliveryReply:
         job_id = delivery_job_id(found.id, delivery)

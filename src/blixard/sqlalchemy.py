@@ -18,7 +18,7 @@ from sqlalchemy.dialects.mysql import LONGTEXT
 
 from blixard.errors import InvalidRequest
 from blixard.job.current import TEST_CONTEXT
-from blixard.job.step_writes import is_write_of_step, record_write
+from blixard.job.step_writes import STEP_WATCHERS, is_write_of_step, record_write
 from blixard.sdk.app import App
 from blixard.sdk.installed import outbox
 from blixard.sdk.installed.outbox_handle import CommittedRow, register_outbox
@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 
 __all__ = ["Outbox"]
 R = TypeVar("R")
+_SESSIONS: contextvars.ContextVar[tuple[weakref.ref[orm.Session], ...]] = contextvars.ContextVar(
+    "blixard sessions", default=()
+)
+"""The sessions with a transaction in this context. Other jobs and tasks may change theirs at any time."""
 
 
 class _Base(Protocol):
@@ -148,6 +152,8 @@ def _watch_steps(engine: sa.Engine) -> None:
     sa.event.listen(engine, "after_cursor_execute", on_execute)
     if not sa.event.contains(orm.Session, "transient_to_pending", _report_added):
         sa.event.listen(orm.Session, "transient_to_pending", _report_added)
+        sa.event.listen(orm.Session, "after_transaction_create", _track_session)
+        STEP_WATCHERS.add(_watch_objects)
 
 
 def _is_uncommitted(reference: weakref.ref[sa.RootTransaction]) -> bool:
@@ -164,6 +170,44 @@ def _report_added(session: orm.Session, instance: object) -> None:
     """Report a new object, which causes no statement until its session is flushed."""
     state = orm.attributes.instance_state(instance)
     record_write(id(session), lambda: state.pending)
+
+
+def _track_session(session: orm.Session, transaction: orm.SessionTransaction) -> None:
+    """Remember a session. Changing or deleting one of its objects begins a transaction, if it has none."""
+    if transaction.parent is None:
+        _SESSIONS.set(tuple(map(weakref.ref, {session, *_list_open_sessions()})))
+
+
+def _list_open_sessions() -> list[orm.Session]:
+    sessions = (reference() for reference in _SESSIONS.get())
+    return [session for session in sessions if session is not None and session.in_transaction()]
+
+
+def _watch_objects() -> Callable[[], None]:
+    """Return a function that reports the stored objects that have been changed or deleted since this call."""
+    earlier = _list_changes()
+
+    def report() -> None:
+        for change in _list_changes() - earlier:
+            record_write(change, partial(_is_unflushed, *change))
+
+    return report
+
+
+def _list_changes() -> set[tuple[orm.InstanceState[Any], str | None]]:
+    """Return each object that awaits a flush, with the name of each assigned attribute, or with None if deleted."""
+    changes: set[tuple[orm.InstanceState[Any], str | None]] = set()
+    for session in _list_open_sessions():
+        changed = map(orm.attributes.instance_state, session.dirty)
+        changes.update((state, name) for state in changed for name in state.committed_state)
+        changes.update((orm.attributes.instance_state(instance), None) for instance in session.deleted)
+    return changes
+
+
+def _is_unflushed(state: orm.InstanceState[Any], name: str | None) -> bool:
+    if state.session is None:
+        return False
+    return state.object in state.session.deleted if name is None else state.attrs[name].history.has_changes()
 
 
 class _Rows:

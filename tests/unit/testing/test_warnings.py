@@ -1,5 +1,6 @@
 """A program whose result may be wrong still completes, and gets a warning that is seen."""
 
+import asyncio
 import contextlib
 import io
 import logging
@@ -21,6 +22,13 @@ pytestmark = pytest.mark.filterwarnings("error")
 
 class Base(orm.DeclarativeBase):
     pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    state: orm.Mapped[str] = orm.mapped_column(default="new")
+    note: orm.Mapped[str] = orm.mapped_column(default="")
 
 
 app = blixard.App("shop", installed=True)
@@ -104,6 +112,74 @@ def test_uncommitted_step(actions, workflow):
 @pytest.mark.parametrize("actions", ["read", "add commit", "delete commit read", "autocommit delete"])
 def test_step_with_nothing_to_commit(check, actions):
     check(use_session.options(workflow=True).submit(actions))
+
+
+ORDER_ACTIONS = {
+    "pay": lambda _, order: setattr(order, "state", "paid"),
+    "keep": lambda _, order: setattr(order, "state", order.state),
+    "note": lambda _, order: setattr(order, "note", "urgent"),
+    "delete": lambda session, order: session.delete(order),
+    "commit": lambda session, _: session.commit(),
+    "rollback": lambda session, _: session.rollback(),
+}
+
+
+@pytest.fixture
+def stored_order(jobs):
+    with Session.begin() as session:
+        session.add(Order(id=1))
+
+
+@app.job
+def change_order(before, inside):
+    def perform(actions):
+        for action in actions.split():
+            ORDER_ACTIONS[action](session, order)
+
+    with Session() as session:
+        order = session.get(Order, 1)
+        perform(before)
+        blixard.current_job().step("pay", perform, inside)
+        session.commit()
+
+
+@pytest.mark.usefixtures("stored_order")
+@pytest.mark.parametrize("workflow", [False, True])
+@pytest.mark.parametrize(("before", "inside"), [("", "pay"), ("", "delete"), ("note", "pay"), ("commit", "pay")])
+def test_unflushed_change_of_a_step(before, inside, workflow):
+    run = change_order.options(workflow=workflow).submit(before, inside)
+    with pytest.raises(blixard.JobFailed, match="transaction inside the step"):
+        run.result()
+    assert run.detail().steps == []
+
+
+@pytest.mark.usefixtures("stored_order")
+@pytest.mark.parametrize(
+    ("before", "inside"), [("pay", ""), ("delete", ""), ("", "keep"), ("", "pay commit"), ("", "pay rollback")]
+)
+def test_step_that_leaves_no_change_of_its_own(check, before, inside):
+    check(change_order.submit(before, inside))
+
+
+@app.job
+async def change_order_beside_a_step():
+    has_started, has_changed = asyncio.Event(), asyncio.Event()
+
+    async def wait_for_change():
+        has_started.set()
+        await has_changed.wait()
+
+    step = asyncio.create_task(blixard.current_job().step_async("wait", wait_for_change))
+    await has_started.wait()
+    with Session.begin() as session:
+        session.get(Order, 1).state = "paid"
+        has_changed.set()
+        await step
+
+
+@pytest.mark.usefixtures("stored_order")
+def test_the_session_of_another_task_is_ignored(check):
+    check(change_order_beside_a_step.submit())
 
 
 def test_the_transaction_of_a_test_is_ignored(check, monkeypatch):

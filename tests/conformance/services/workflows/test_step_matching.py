@@ -315,3 +315,62 @@ async def test_an_old_run_may_have_a_child_that_is_refused_today(rig, is_old):
     child = echo.options(allow_net=False, isolation="minimal")
     ended = await rig.run(lambda: child.submit("child").result(), isolation="minimal")
     assert (ended.error and ended.error.type) == (None if is_old else "InvalidRequest")
+
+
+# Caught suspensions
+
+
+def skip_approval():
+    with contextlib.suppress(BaseException):
+        job().wait_for("approval")
+
+
+async def gather_approval():
+    await asyncio.gather(job().wait_for_any_async("approval"), fetch("other"), return_exceptions=True)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("body", [skip_approval, gather_approval])
+async def test_a_job_that_catches_its_suspension_fails(rig, body, is_old):
+    if is_old:
+        await make_old(rig)
+    error = (await rig.run(body, workflow=False)).error
+    assert error is not None
+    assert (error.type, "before the end of its wait for 'approval'" in error.message) == ("UnsafeRun", True)
+
+
+@any_job
+async def test_a_step_that_catches_its_suspension_is_not_stored(rig, workflow):
+    ended = await rig.run(lambda: [job().step("approve", skip_approval), job().sleep(1)], workflow=workflow)
+    assert (ended.error and ended.error.type) == "UnsafeRun"
+    assert "approve" not in [step.name for step in (await rig.detail(ended.id)).steps]
+
+
+@any_job
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_a_suspension_may_pass_through_handlers(rig, workflow, is_old):
+    def nap():
+        try:
+            job().sleep(1)
+        except BaseException:
+            echo("interrupted")
+            raise
+
+    def body():
+        job().step("nap", nap)
+        return "rested"
+
+    if is_old:
+        await make_old(rig)
+    assert value_of(await replay(rig, body, workflow=workflow)) == "rested"
+
+
+async def test_a_step_may_follow_a_suspension_in_a_finally_block(rig):
+    def body():
+        try:
+            job().sleep(1)
+        finally:
+            job().step("close", echo, "closed")
+
+    value_of(await replay(rig, body))
+    assert calls == ["closed"]

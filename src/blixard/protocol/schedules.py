@@ -122,11 +122,15 @@ class RunScheduleReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 
 
 class BackfillRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Submit a job for each tick in [``since``, ``until``), up to 1,000. Ticks that already have a job are skipped."""
+    """Submit a job for each tick in [``since``, ``until``), up to 1,000. Ticks that already have a job are skipped.
+
+    A tick whose job retention may have deleted is refused, unless ``allow_repeats`` is set.
+    """
 
     since: dt.datetime
     until: dt.datetime
     dry_run: bool = False
+    allow_repeats: bool = False
 
 
 class BackfillReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):

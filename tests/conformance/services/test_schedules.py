@@ -19,7 +19,7 @@ from blixard.domain.outcome import AttemptError, NotKept
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing
-from blixard.errors import Conflict, InvalidRequest, LimitExceeded, ScheduleNotFound, StoreUnavailable
+from blixard.errors import Conflict, InvalidRequest, LimitExceeded, ScheduleNotFound, StoreUnavailable, UnsafeRun
 from blixard.protocol.bulk import BulkAction, BulkRequest, NewCodeRequest
 from blixard.protocol.events import EventFilter
 from blixard.protocol.jobs import JobFilter, SubmitRequest
@@ -570,13 +570,29 @@ async def test_a_backfill_in_turns_warns_about_the_total_timeout(plane, hours, c
     assert ["total_timeout (30 s) counts from now" in text for text in reply.warnings or ()] == [True] * count
 
 
-async def test_a_backfill_past_the_retention_warns(plane, worker, clock):
-    await put(plane, hourly())
-    await plane.schedules.pause(NAMESPACE, "nightly")
-    request = BackfillRequest(since=START - dt.timedelta(hours=1), until=START)
-    assert not (await plane.schedules.backfill(NAMESPACE, "nightly", request)).warnings
+@pytest.mark.parametrize("first_hour", [-1, 0], ids=["before the schedule's creation", "after it"])
+async def test_a_backfill_repeats_a_deleted_tick_only_on_request(plane, worker, clock, first_hour):
+    async def backfill(since, hours, **options):
+        request = BackfillRequest(since=since, until=since + dt.timedelta(hours=hours), **options)
+        return (await plane.schedules.backfill(NAMESPACE, "nightly", request)).created
+
+    await put(plane, hourly(), paused=True)
+    clock.advance(3600)
+    since = START + dt.timedelta(hours=first_hour)
+    assert await backfill(since, 1) == 1
     await worker.finish(await worker.claim_one())
     clock.advance(8 * 86400)
     await plane.maintenance.prune_now()
-    (warning,) = (await plane.schedules.backfill(NAMESPACE, "nightly", request)).warnings
-    assert "older ticks run again" in warning
+
+    with pytest.raises(UnsafeRun, match="may have run already") as refusal:
+        await backfill(since, 48)
+    safe_since = dt.datetime.fromisoformat(refusal.value.hint.split()[2])
+    assert safe_since == dt.datetime(2025, 6, 16, 16, 0, 1, tzinfo=dt.UTC)
+    assert await backfill(safe_since, 2) == 2
+    assert await backfill(since, 1, allow_repeats=True) == 1
+
+
+async def test_a_new_schedule_backfills_ticks_of_any_age(plane):
+    await put(plane, hourly())
+    request = BackfillRequest(since=START - dt.timedelta(days=90), until=START - dt.timedelta(days=89))
+    assert (await plane.schedules.backfill(NAMESPACE, "nightly", request)).created == 24

@@ -73,7 +73,7 @@ def check_changes(ledger, changes):
             _check_displacement(ledger, change.job, [*ledger.list_unfinished(), *(job for job, _ in changes)])
 
 
-def check_resubmission(ledger, old, parent, *, has_warned):
+def check_resubmission(ledger, old, parent):
     """Check that the id of a deleted job may be stored again."""
     if parent is not None:
         is_needed = old in parent.children
@@ -82,7 +82,7 @@ def check_resubmission(ledger, old, parent, *, has_warned):
     elif old.request.batch is not None:
         is_needed = any(job.is_stored and job.state != "completed" for job in ledger.list_members(old.request.batch))
     else:
-        is_needed = not has_warned
+        is_needed = True
     if is_needed:
         require(old.state != "completed", REPEATED, f"{old.id} had completed, but was deleted and submitted again")
     if is_needed and parent is not None and not old.may_repeat:

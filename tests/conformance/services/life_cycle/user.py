@@ -126,8 +126,7 @@ class User:
     async def backfill(self):
         ticks = BackfillRequest(since=START - dt.timedelta(days=2), until=START)
         with self.request("backfill", refusals=NOT_ADMITTED):
-            reply = await self._plane.schedules.backfill(NAMESPACE, SCHEDULE, ticks)
-            self._world.has_warned = bool(reply.warnings)
+            await self._plane.schedules.backfill(NAMESPACE, SCHEDULE, ticks)
 
     async def signal(self, job):
         with self.request(f"signal {job.id}"):

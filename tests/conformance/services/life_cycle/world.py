@@ -57,8 +57,6 @@ class World:
         """The history so far, for people."""
         self.log(f"pages have {page_size} jobs")
         self.backup = None
-        self.has_warned = False
-        """Whether the current operation has warned that it may repeat work."""
         self.is_erasing = False
         """Whether the current operation is a user's deletion."""
         self._rows = []
@@ -101,7 +99,7 @@ class World:
         ``requests`` describes the jobs that it may store, by id. ``is_manual`` is true if a user asks for a retry.
         """
         self.clock.advance(0.001)
-        self.has_warned = self.is_erasing = False
+        self.is_erasing = False
         changes = []
         yield changes
         rules.check_untouched(self.ledger.foreign, self.list_placed(is_foreign=True))
@@ -138,7 +136,7 @@ class World:
         new = [job_id for job_id in statuses if job_id not in known]
         for job_id in new:
             if job_id in ledger.jobs:
-                rules.check_resubmission(ledger, ledger.jobs[job_id], parent, has_warned=self.has_warned)
+                rules.check_resubmission(ledger, ledger.jobs[job_id], parent)
         for job_id in new:
             request = ledger.schedule if job_id.startswith("sch_") else requests[job_id]
             known[job_id] = ledger.add(job_id, request, parent, now)

@@ -363,6 +363,9 @@ def backfill(
     dry_run: Annotated[
         bool, option("--dry-run", help="Show which jobs would be submitted, without submitting them.")
     ] = False,
+    allow_repeats: Annotated[
+        bool, option("--allow-repeats", help="Also submit ticks whose jobs retention may have deleted.")
+    ] = False,
     as_json: Json = False,
 ) -> int:
     invocation = ctx.obj
@@ -370,6 +373,7 @@ def backfill(
         since=parse_age_or_time(since, "--since"),
         until=dt.datetime.now(dt.UTC) if until is None else parse_age_or_time(until, "--until"),
         dry_run=dry_run,
+        allow_repeats=allow_repeats,
     )
     reply: BackfillReply = invocation.call(lambda client: client.schedules.backfill(name, request))
     if as_json:

@@ -30,8 +30,8 @@ from blixard.domain.schedule import (
     ticks_between,
 )
 from blixard.domain.state_machine import JobState
-from blixard.domain.text.quantities import format_duration
-from blixard.errors import Conflict, ConstraintFailed, InvalidRequest, LimitExceeded, ScheduleNotFound
+from blixard.domain.text.quantities import format_duration, plural
+from blixard.errors import Conflict, ConstraintFailed, InvalidRequest, LimitExceeded, ScheduleNotFound, UnsafeRun
 from blixard.protocol.jobs import SubmitRequest
 from blixard.protocol.schedules import (
     MAX_RECENT_RUNS,
@@ -231,13 +231,15 @@ class ScheduleService:
         """Submit the jobs of past ticks, including ticks skipped because of an overlap or a pause.
 
         If the schedule forbids overlap, they run one at a time, oldest first, after its unfinished jobs.
-        Raises ``ScheduleNotFound`` or ``LimitExceeded``.
+        Raises ``ScheduleNotFound``, ``LimitExceeded``, or ``UnsafeRun`` if a tick may run for the second time.
         """
         since, until = to_microseconds(request.since, "since"), to_microseconds(request.until, "until")
         if since >= until or until > self._clock.now():
             raise InvalidRequest("until must be later than since, and not in the future", field="until")
         found = await self._find(namespace, name)
         ticks = ticks_between(found.schedule.timing, since, until, anchor=found.anchor)
+        if not request.allow_repeats:
+            await self._check_repeats(found, ticks)
         ids = [tick_job_id(found.id, tick) for tick in ticks]
         after = None
         warnings: list[str] = []
@@ -245,14 +247,23 @@ class ScheduleService:
             after = await self._schedules.list_unfinished_runs(found, with_backfills=True)
             warnings += _describe_turn_deadlines(found.schedule) if ids and len(ids) + len(after) > 1 else []
         created = 0 if request.dry_run or not ids else await self._submit(namespace, found, ids, after)
+        return BackfillReply(ids=ids, created=created, warnings=warnings or msgspec.UNSET)
+
+    async def _check_repeats(self, found: StoredSchedule, ticks: Sequence[int]) -> None:
+        """Refuse ticks whose jobs retention may have deleted, because a job is the only record of its tick."""
         retention = (await self._retention.load(local=True))["completed_retention"]
         kept_since = self._clock.now() - int(retention * SECOND)
-        if ticks and (created or request.dry_run) and max(ticks[0], found.created_at) < kept_since:
-            warnings.append(
-                f"completed jobs are kept for {format_duration(retention)} (storage.completed_retention), so "
-                "older ticks run again even if they have already run"
+        # A tick from before the schedule's creation may have run in an earlier backfill.
+        doubtful = [tick for tick in ticks if max(tick, found.created_at) < kept_since]
+        if doubtful:
+            safe_since = to_datetime(doubtful[-1] + SECOND)
+            raise UnsafeRun(
+                f"{plural(len(doubtful), 'tick')} may have run already, and would run again: completed jobs are kept "
+                f"for only {format_duration(retention)} (storage.completed_retention)",
+                field="since",
+                hint=f"start at {safe_since:%Y-%m-%dT%H:%M:%SZ} or later, or pass --allow-repeats (in Python: "
+                "allow_repeats=True)",
             )
-        return BackfillReply(ids=ids, created=created, warnings=warnings or msgspec.UNSET)
 
     async def _submit(
         self, namespace: str, found: StoredSchedule, ids: list[str], after: list[str] | None = None

@@ -1,4 +1,4 @@
-"""Recognizes stored jobs, schedules and triggers that differ from a new request only in a project's other files.
+"""Recognizes stored jobs that differ from a new request only in a project's other files.
 
 Those are the files of its packages that the job neither imports nor includes. The client repeats the request with the
 stored code, so the server still compares everything else, and may be of any release.

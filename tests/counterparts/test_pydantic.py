@@ -1,5 +1,6 @@
 """pydantic models as arguments and results with ``encoding="typed"``."""
 
+import dataclasses
 import datetime as dt
 import json
 import subprocess
@@ -7,12 +8,24 @@ import sys
 import uuid
 from decimal import Decimal
 from typing import Any, Generic, TypeVar
+from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, HttpUrl, PrivateAttr, RootModel, SecretStr, field_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    HttpUrl,
+    PrivateAttr,
+    RootModel,
+    SecretStr,
+    field_serializer,
+    field_validator,
+)
 
 from blixard.domain.values.annotations import AnnotationScope, get_converter
 from blixard.domain.values.converters import NotCarried
+from blixard.domain.values.typed_values import ValueCodec
 from blixard.domain.values.typed_values import write_inline as write
 
 T = TypeVar("T")
@@ -113,6 +126,62 @@ def test_json_from_other_programs_is_validated():
 def test_a_model_that_json_would_change_is_refused(value, lost):
     with pytest.raises(NotCarried, match=f"JSON does not preserve Lossy: {lost}$"):
         write(converter(Lossy), value)
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+BEFORE_SUMMER = dt.datetime(2026, 3, 25, 9, tzinfo=BERLIN)
+IN_TOKYO = dt.datetime(2026, 3, 26, 9, tzinfo=ZoneInfo("Asia/Tokyo"))
+
+
+@dataclasses.dataclass(frozen=True)
+class Slot:
+    start: dt.datetime
+
+
+class Booking(BaseModel):
+    model_config = ConfigDict(frozen=True)
+    start: dt.datetime
+    note: str = ""
+
+
+class UtcBooking(Booking):
+    @field_serializer("start")
+    def write_utc(self, start):
+        return start.astimezone(dt.UTC)
+
+
+def carry(model):
+    codec = ValueCodec(lambda: converter(type(model)))
+    return codec.read(codec.write(model))
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        Booking(start=BEFORE_SUMMER),
+        UtcBooking(start=BEFORE_SUMMER),
+        Booking(start=dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=BERLIN)),
+        Box[dt.time](content=dt.time(9, tzinfo=BERLIN)),
+        Box[Slot](content=Slot(BEFORE_SUMMER)),
+        Box[tuple[dt.datetime, Booking]](content=(IN_TOKYO, Booking(start=BEFORE_SUMMER))),
+        Box[dict[dt.datetime, dt.datetime]](content={BEFORE_SUMMER: IN_TOKYO}),
+        RootModel[list[dt.datetime]]([BEFORE_SUMMER, BEFORE_SUMMER.replace(tzinfo=None), IN_TOKYO] * 20),
+    ],
+    ids=lambda model: type(model).__name__,
+)
+def test_a_model_keeps_its_time_zones(model):
+    copy = carry(model)
+    assert (repr(copy), copy.model_fields_set) == (repr(model), model.model_fields_set)
+
+
+def test_a_set_in_a_model_keeps_its_time_zones():
+    moments = {moment + dt.timedelta(weeks=n) for moment in (BEFORE_SUMMER, IN_TOKYO) for n in range(10)}
+    assert set(map(repr, carry(Box[set[dt.datetime]](content=moments)).content)) == set(map(repr, moments))
+
+
+def test_time_zones_do_not_change_the_json_of_a_model():
+    data = ValueCodec(lambda: converter(Booking)).write(Booking(start=BEFORE_SUMMER))
+    assert json.loads(data) == {"start": "2026-03-25T09:00:00+01:00", "note": ""}
 
 
 PROGRAM = """

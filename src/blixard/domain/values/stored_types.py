@@ -11,7 +11,7 @@ A name in ``LEAVES``                        the text of such a value
 ``[name in MAPPINGS, keys, values]``        an object
 ``["key", node]``                           a key that holds JSON, such as ``"7"``
 ``["class", name, is_optional, node]``      an enum's value, or an object's fields
-``["model", name, unset]``                  a pydantic model, without the list of its unset fields
+``["model", name, unset, zones]``           a pydantic model, without its unset fields' list and its time zones
 ``["as-is", node]``                         a value that its annotation must not convert
 ``["refused", reason]``                     the plain form of a step's result that cannot be restored
 ``"annotated"``                             in the format of ``converters``, which needs the annotation

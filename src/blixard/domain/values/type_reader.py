@@ -12,6 +12,7 @@ import msgspec
 from blixard.domain.values.annotated_classes import ClassNotAnnotated, ObjectConverter, find_classes
 from blixard.domain.values.container_converters import RecordConverter
 from blixard.domain.values.converters import Converter, NotCarried
+from blixard.domain.values.model_zones import restore_zones
 from blixard.domain.values.pydantic_models import ModelConverter, join_unset
 from blixard.domain.values.stored_types import (
     CLASS,
@@ -123,12 +124,12 @@ class TypeReader:
         build = _make_builder(converter) if isinstance(converter, RecordConverter) else converter.from_form
         return lambda form: build(read_content(form))
 
-    def _compile_model(self, name: str, unset: Node) -> Read:
+    def _compile_model(self, name: str, unset: Node, zones: Node) -> Read:
         converter = self._find_class(name, is_optional=False)
         if converter is None:
             return _keep
         paths = dict(unset) if isinstance(converter, ModelConverter) else {}
-        return lambda form: converter.from_form(join_unset(form, paths))
+        return lambda form: restore_zones(converter.from_form(join_unset(form, paths)), zones)
 
 
 def _keep(form: Any) -> Any:

@@ -21,6 +21,7 @@ from blixard.domain.values.container_converters import RecordConverter
 from blixard.domain.values.converters import Converter, NotCarried, encode_plain
 from blixard.domain.values.encodings import suggest_replacement
 from blixard.domain.values.json_text import to_builtin_scalar
+from blixard.domain.values.model_zones import list_zones, restore_zones
 from blixard.domain.values.pydantic_models import ModelConverter, split_unset
 from blixard.domain.values.stored_types import CLASS, COLLECTIONS, KEY, LEAVES, MAPPINGS, MODEL, Node, pack_nodes
 
@@ -209,8 +210,9 @@ def _write_scalar(value: Any) -> Written:
 
 
 def _write_model(converter: ModelConverter, value: Any) -> Written:
-    form, unset = split_unset(converter.to_form(value))
-    return form, (MODEL, converter.name, tuple((path, tuple(names)) for path, names in unset.items()))
+    zones = list_zones(value)
+    form, unset = split_unset(converter.to_form(value, lambda copy: restore_zones(copy, zones)))
+    return form, (MODEL, converter.name, tuple((path, tuple(names)) for path, names in unset.items()), zones)
 
 
 def _make_leaf_writer(name: str) -> Write:

@@ -32,7 +32,6 @@ def events(monkeypatch):
         recorded.append(("rename", Path(source).stat().st_ino))
         replace(source, target)
 
-    monkeypatch.setattr(os, "fsync", sync)
     monkeypatch.setattr("blixard.core.storage.files.temp_blob.sync_file", sync)
     monkeypatch.setattr("blixard.filesystem.sync_file", sync)
     monkeypatch.setattr(os, "replace", rename)
@@ -76,7 +75,6 @@ async def test_a_failed_sync_leaves_no_file(tmp_path, monkeypatch, failing):
         if next(numbers) == failing:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    monkeypatch.setattr(os, "fsync", sync)
     monkeypatch.setattr("blixard.core.storage.files.temp_blob.sync_file", sync)
     store = LocalBlobStore(tmp_path)
     with pytest.raises(StoreUnavailable):

@@ -202,8 +202,8 @@ class BlobBatch:
     def _sync_together(self, descriptors: Sequence[int]) -> None:
         """Sync files concurrently, so that they share the commits of the journal and the flushes of the drive.
 
-        ``syncfs`` would also wait for everything that other programs have written. On macOS, only the last call
-        flushes the drive's cache, which covers the others.
+        ``syncfs`` would also wait for everything that other programs have written. The calling thread takes part, so
+        a single file needs no other thread.
         """
         if not descriptors:
             return
@@ -254,7 +254,7 @@ def _create_in(directory: Path, create: Callable[[Path], T]) -> T:
 
 def _sync_each(descriptors: Iterable[int]) -> None:
     for descriptor in descriptors:
-        os.fsync(descriptor)
+        sync_file(descriptor)
 
 
 def _renew(path: Path, size: int) -> bool:

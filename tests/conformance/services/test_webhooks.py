@@ -107,6 +107,18 @@ async def test_a_message_costs_one_commit_and_no_connection(plane):
     assert [each.status for each in await plane.webhooks.deliveries(NAMESPACE, "hook")] == [204] * 25
 
 
+async def test_a_message_is_repeated_at_once_only_one_time(monkeypatch):
+    monkeypatch.setattr(webhook_transport, "IDLE_SECONDS", 600)
+    is_broken = False
+    transport = webhook_transport.HttpWebhookTransport(allow_private=True)
+    async with Receiver(lambda _: b"" if is_broken else GOOD, per_connection=2) as receiver:
+        await asyncio.gather(*(transport.post(receiver.url, {}, b"{}") for _ in range(5)))
+        is_broken = True
+        result = await transport.post(receiver.url, {}, b"{}")
+        await transport.close()
+    assert (result.status, len(receiver.messages)) == (None, 5 + 2)
+
+
 async def test_a_new_connection_that_is_closed_without_an_answer_is_a_failure(plane):
     async with Receiver(lambda _: b"") as receiver:
         await add(plane, receiver.url)

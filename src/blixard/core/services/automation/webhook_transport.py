@@ -13,6 +13,7 @@ import errno
 import os
 import socket
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
@@ -95,18 +96,19 @@ class HttpWebhookTransport:
             return DeliveryResult(status=None, error=_describe_error(failed), seconds=time.monotonic() - started_at)
 
     async def _send(self, url: str, headers: Mapping[str, str], body: bytes) -> aiohttp.ClientResponse:
-        """Return the response. If the receiver has closed a connection that was kept open, use another one."""
+        """Return the response. If the receiver has closed a connection that was kept open, try one other."""
         import aiohttp
 
-        while True:
-            trace = {"is_reused": False}
-            try:
-                return await self._open().post(
-                    url, data=body, headers=headers, allow_redirects=False, trace_request_ctx=trace
-                )
-            except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
-                if not trace["is_reused"]:
-                    raise
+        trace = {"is_reused": False}
+        post = partial(
+            self._open().post, url, data=body, headers=headers, allow_redirects=False, trace_request_ctx=trace
+        )
+        try:
+            return await post()
+        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
+            if not trace["is_reused"]:
+                raise
+        return await post()
 
     async def close(self) -> None:
         """Close all connections. Idempotent, and safe to call before the first message."""

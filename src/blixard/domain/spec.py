@@ -32,7 +32,7 @@ from blixard.domain.rules.limits import (
 )
 from blixard.domain.secret import check_granted_secrets
 from blixard.domain.values.json_view import JsonView
-from blixard.errors import InvalidRequest, LimitExceeded
+from blixard.errors import InvalidRequest, LimitExceeded, unencodable_error
 
 DEFAULT_QUEUE = "default"
 MAX_OUTPUT_BYTES = 1024 * MIB
@@ -138,7 +138,10 @@ _encoder = msgspec.json.Encoder(order="sorted")
 
 def encode_spec(spec: JobSpec) -> str:
     """Encode the spec as canonical JSON, so that equal specs produce identical strings."""
-    return _encoder.encode(spec).decode()
+    try:
+        return _encoder.encode(spec).decode()
+    except TypeError as error:
+        raise unencodable_error(error) from None
 
 
 def spec_digest(text: str) -> str:

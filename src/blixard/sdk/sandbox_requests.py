@@ -122,6 +122,8 @@ def build_sandbox_request(
             field=option,
             hint=f"choose from {', '.join(sorted(SANDBOX_OPTIONS))}",
         )
+    if not isinstance(files, Mapping | None):
+        raise InvalidRequest(f"files must map paths to contents, got {type(files).__name__}", field="files")
     image = options.get("image")
     if isinstance(image, Image):  # Unlike a job's image, a sandbox's image may include files.
         options = {**options, "image": msgspec.structs.replace(image, files=None)}

@@ -9,6 +9,7 @@ import uuid
 from pathlib import Path
 
 import msgspec
+import numpy as np
 import pytest
 
 import blixard
@@ -128,7 +129,7 @@ def parent(key):
     return blixard.current_job().child(key, plain) == blixard.current_job().child(str(key), plain)
 
 
-@pytest.mark.parametrize("key", ["7", 7, 0, uuid.UUID(int=7)])
+@pytest.mark.parametrize("key", ["7", 7, 0, uuid.UUID(int=7), np.str_("7"), np.int64(7)])
 def test_a_key_is_a_string_an_integer_or_a_uuid(key):
     def make_options(key):
         named = {"limits": [blixard.Limit("api", key)], "share": blixard.Share(key, 2)}
@@ -137,6 +138,7 @@ def test_a_key_is_a_string_an_integer_or_a_uuid(key):
 
     assert make_options(key) == make_options(str(key))
     with submitted(app):
+        job.options(share=key, sticky=key, unique_key=key).submit()
         app.deploy()
         handle = app.function("wrong.plain").options(sequence=key).submit()
         assert [found.id for found in app.client.jobs(JobFilter(sequence=key)).jobs] == [handle.id]
@@ -151,3 +153,19 @@ def test_other_types_are_no_keys(option, key):
     with pytest.raises(InvalidRequest, match="a string, an integer or a UUID") as caught:
         job.options(**{option: key})
     assert caught.value.field == option
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: job.options(queue=np.str_("mail")).submit(),
+        lambda: job.submit_batch(5),
+        lambda: list(job.map(None)),
+        lambda: build_sandbox_request(None, ["a"], 60, 60, {}),
+        lambda: list(app.client.stream_events(follow=False, where={"name": "x"})),
+    ],
+    ids=["string subclass", "batch", "map", "files", "filter"],
+)
+def test_an_argument_of_a_wrong_type_is_an_invalid_request(call):
+    with submitted(app), pytest.raises(InvalidRequest):
+        call()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from numbers import Integral
 from types import UnionType
 from typing import TypeAlias, TypeVar
 from uuid import UUID
@@ -20,9 +21,9 @@ Key: TypeAlias = str | int | UUID
 def parse_key(field: str, key: object) -> str:
     """Return a key as a string, so that 7 and "7" are the same key. Raises ``InvalidRequest`` for other types."""
     if isinstance(key, str):
-        return key
-    if isinstance(key, int) and not isinstance(key, bool):
-        check_option_values({field: key})
+        return str.__str__(key)  # The encoders refuse subclasses, such as that of NumPy.
+    if isinstance(key, Integral) and not isinstance(key, bool):
+        check_option_values({field: int(key)})
         return str(int(key))
     if isinstance(key, UUID):
         return str(key)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.conformance.hypervisor.rig import NESTED_KERNEL_ARGUMENTS
 
-SERVICE_PAGE = (Path(__file__).parents[2] / "docs/how-to/production.md").read_text()
+SERVICE_PAGE = (Path(__file__).parents[2] / "docs/how-to/service.md").read_text()
 DATA_DIR = Path("/var/lib/blixard")
 HYPERVISORS = ("qemu", "firecracker")
 SECONDS = 400
@@ -55,7 +55,7 @@ def documented_command(program):
 
 
 def documented_unit(path):
-    """Return the unit that the production guide tells the reader to save at this path."""
+    """Return the unit that the guide on services tells the reader to save at this path."""
     return re.search(rf"`{re.escape(path)}`.*?```text\n(.*?)```", SERVICE_PAGE, re.DOTALL)[1]
 
 

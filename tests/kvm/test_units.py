@@ -1,4 +1,4 @@
-"""The systemd units of docs/how-to/production.md, exactly as printed."""
+"""The systemd units of docs/how-to/service.md, exactly as printed."""
 
 from pathlib import Path
 

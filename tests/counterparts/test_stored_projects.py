@@ -1,4 +1,4 @@
-"""Schedules, triggers, IDs and maps of a project still match after an upgrade, or an unrelated edit."""
+"""Schedules, triggers, IDs and maps of a project still match after an upgrade, and IDs after an unrelated edit."""
 
 import sys
 
@@ -90,9 +90,14 @@ def test_upgrade_with_a_token_that_only_submits(shop, version):
         check_repeated(shop, commands, stored)
 
 
-@pytest.mark.parametrize(
-    "command", ["job.py", *(pytest.param(each, marks=release) for each in (SUBMIT, TRANSACTION, *DEFINITIONS))]
-)
+@pytest.mark.parametrize("command", ["job.py", *(pytest.param(each, marks=release) for each in DEFINITIONS)])
+def test_any_changed_file_conflicts_with_a_definition(shop, command):
+    python(shop, command)
+    shop.write({"src/shop/views.py": "edited = 1"})
+    assert "replace" in python(shop, command, fails=True).stderr
+
+
+@pytest.mark.parametrize("command", [SUBMIT, pytest.param(TRANSACTION, marks=release)])
 def test_only_imported_files_conflict(shop, command):
     python(shop, command)
     shop.write({"src/shop/views.py": "edited = 1"})

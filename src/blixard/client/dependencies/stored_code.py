@@ -1,4 +1,4 @@
-"""Recognizes stored jobs that differ from a new request only in a project's other files.
+"""Recognizes stored jobs, schedules and triggers that differ from a new request only in a project's other files.
 
 Those are the files of its packages that the job neither imports nor includes. The client repeats the request with the
 stored code, so the server still compares everything else, and may be of any release.
@@ -41,10 +41,11 @@ async def store_or_keep(
     spec: JobSpec,
     bundle: Bundle | None,
     store: Callable[[JobSpec], Awaitable[T]],
-    read_stored: Callable[[], Awaitable[HasSpec]],
+    read_stored: Callable[[], Awaitable[HasSpec]] | None = None,
 ) -> tuple[T, str | None]:
     """Call the idempotent ``store``, and after a ``Conflict`` again with equivalent code.
 
+    Without ``read_stored``, only code that an earlier release made from the same files is equivalent.
     Returns its result and ``StoredCode.difference``.
     """
     try:
@@ -57,12 +58,14 @@ async def store_or_keep(
 
 
 async def list_equivalents(
-    client: AsyncClient, spec: JobSpec, bundle: Bundle | None, read_stored: Callable[[], Awaitable[HasSpec]]
+    client: AsyncClient, spec: JobSpec, bundle: Bundle | None, read_stored: Callable[[], Awaitable[HasSpec]] | None
 ) -> list[StoredCode]:
     """Return the versions of a spec to try after it has conflicted with a stored one."""
     if bundle is None or bundle.project is None:
         return []
     former = list_former_code(spec, bundle)
+    if read_stored is None:
+        return former
     try:
         stored = await read_stored()
         candidate = adopt_code(spec, bundle, stored.spec)

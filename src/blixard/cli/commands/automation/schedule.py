@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import shlex
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 from zoneinfo import ZoneInfo
 
@@ -19,7 +20,7 @@ from blixard.cli.parsing.quantities import parse_age_or_time, parse_seconds
 from blixard.cli.run.declaration import check_arguments
 from blixard.cli.run.missing_sandbox import warn_missing_sandbox
 from blixard.cli.run.schedule_copies import describe_changed_files, find_origin
-from blixard.cli.run.submission import prepare, upload
+from blixard.cli.run.submission import prepare, store_definition, upload
 from blixard.cli.run.target import parse_target
 from blixard.cli.views.job_view import format_fields
 from blixard.client.async_client import AsyncClient
@@ -113,8 +114,9 @@ def add(
     async def run_with_client(client: AsyncClient) -> ScheduleView:
         await _check_steps(client, schedule_name, schedule.timing, quiet=invocation.quiet)
         job = await upload(client, prepared, None)
-        stored = await client.schedules.put(
-            schedule_name, changed(schedule, job=job), replace=replace, paused=paused, origin=origin
+        put = partial(client.schedules.put, schedule_name, replace=replace, paused=paused, origin=origin)
+        stored = await store_definition(
+            client, prepared, lambda spec: put(changed(schedule, spec=spec, job=job)), replace=replace
         )
         if invocation.is_served and not invocation.quiet:
             await warn_missing_sandbox(client, prepared.spec)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -15,7 +16,7 @@ from blixard.cli.parsing.completion import complete_triggers
 from blixard.cli.parsing.grammar import TAIL, CommandGroup, Context, Json, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
 from blixard.cli.run.declaration import check_arguments
-from blixard.cli.run.submission import prepare, upload
+from blixard.cli.run.submission import prepare, store_definition, upload
 from blixard.cli.run.target import parse_target
 from blixard.cli.views.job_view import format_fields
 from blixard.client.async_client import AsyncClient
@@ -97,7 +98,10 @@ def add(
 
     async def run_with_client(client: AsyncClient) -> PutTriggerReply:
         job = await upload(client, prepared, None)
-        return await client.triggers.put(trigger_name, changed(trigger, job=job), secret=supplied, replace=replace)
+        put = partial(client.triggers.put, trigger_name, secret=supplied, replace=replace)
+        return await store_definition(
+            client, prepared, lambda spec: put(changed(trigger, spec=spec, job=job)), replace=replace
+        )
 
     reply = invocation.call(run_with_client)
     _print_trigger(invocation, reply, as_json=as_json)

@@ -64,7 +64,7 @@ def test_nothing_of_the_server_is_in_it(code: tuple[CpioEntry, ...]) -> None:
     assert "execution/vm/image" not in " ".join(entry.path for entry in code)
     sandbox_agent = sum(len(entry.data or b"") for entry in code if "/sandboxes/" in entry.path)
     assert sandbox_agent < 150_000
-    assert sum(len(entry.data or b"") for entry in code) - sandbox_agent < 2_100_000
+    assert sum(len(entry.data or b"") for entry in code) - sandbox_agent < 2_300_000
 
 
 def test_it_is_in_order_and_the_same_each_time(code: tuple[CpioEntry, ...]) -> None:

@@ -13,6 +13,7 @@ import pytest
 import blixard
 from tests.integration.serve_rig import running
 from tests.support import own_user
+from tests.vm.leaser import SHARED_VM_SETTINGS
 
 PROGRAM = """
 import os, sys
@@ -60,7 +61,7 @@ LAST = ["start", "hello", "It", "<i>isn't</i>"]
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("streams") / "data", worker=True) as found:
+    with running(tmp_path_factory.mktemp("streams") / "data", worker=True, others=SHARED_VM_SETTINGS) as found:
         yield found
 
 

@@ -12,6 +12,7 @@ import pytest
 import blixard
 from tests.integration.serve_rig import running
 from tests.support import own_user
+from tests.vm.leaser import SHARED_VM_SETTINGS
 
 PROGRAM = """
 import os, sys
@@ -36,7 +37,7 @@ if __name__ == "__main__":
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("published") / "data", worker=True) as found:
+    with running(tmp_path_factory.mktemp("published") / "data", worker=True, others=SHARED_VM_SETTINGS) as found:
         yield found
 
 

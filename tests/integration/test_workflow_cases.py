@@ -19,8 +19,7 @@ from blixard.testing import inline
 from tests.integration.serve_rig import running
 from tests.integration.workflow_cases import app, call
 from tests.support.fleet import connect
-from tests.vm.leaser import CACHE as VM_CACHE
-from tests.vm.leaser import default_image
+from tests.vm.leaser import SHARED_VM_SETTINGS, default_image
 from tests.waiting import until
 
 release = pytest.mark.release
@@ -52,7 +51,7 @@ class Site(contextlib.ExitStack):
         settings = {"worker": {"slots": 1}}
         if self.level == "maximum":
             default_image()
-            settings["vm"] = {"directory": str(VM_CACHE), "default_memory": "256MiB"}
+            settings |= SHARED_VM_SETTINGS
         server = self.enter_context(running(self._directory, worker=True, others=settings))
         self.callback(server.end)
         self.callback(server.signal, signal.SIGTERM)

@@ -34,6 +34,8 @@ from blixard.execution.vm.lease import VmLease, VmRequirements
 from tests.cache import CACHE as TEST_CACHE
 
 CACHE = TEST_CACHE / "vm"
+SHARED_VM_SETTINGS = {"vm": {"directory": str(CACHE), "default_memory": "256MiB"}}
+"""Lets a server use the prepared image and template. Building its own would take minutes."""
 """Images and templates are kept between runs: they take seconds to make."""
 BOOT_SECONDS = 120.0
 _numbers = itertools.count(1)

@@ -1,6 +1,6 @@
 """Remove random conditions and calls from the code behind the guarantees, and report those that no test misses.
 
-A run works on a copy of the checkout in build/mutation. The same seed and count continue it, until that is deleted.
+A run works on a copy of the checkout in build/mutation. The same arguments continue it, until that is deleted.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ TESTS = {
     "dashboard": "incidents",
     "unit/client": "input_directories",
     "unit/core/services/**": "*",
-    "unit/core/storage": "backup file_guard large_blobs local_files repairer replication rotation statements",
+    "unit/core/storage": (
+        "backup copy_check file_guard large_blobs local_files repairer replication restore rotation statements"
+    ),
     "unit/execution/worker": "deferred fast_path health limits odd_moments outages prefetch refused_reports worker",
-    "unit/sdk": "scheduler step_*",
+    "unit/sdk": "default_encoding emit *_errors published scheduler step_* time_subclasses typed *values",
     "unit/server/api": "access audit authority caller leaks namespaces people routes token_creations topics",
     "unit/testing": "*",
 }
@@ -49,13 +51,13 @@ def list_test_files(tree: Path) -> list[str]:
 class Run:
     """One draw. Each step stores its result in the directory, and is not repeated."""
 
-    def __init__(self, directory: Path, seed: int, count: int, seconds: float) -> None:
+    def __init__(self, directory: Path, seed: int, count: int, areas: list[str], seconds: float) -> None:
         self._directory = directory
         self._seconds = seconds
         self._tree = directory / "tree"
         if not (directory / "mutants.json").exists():
             copy_checkout(self._tree)
-        self._mutants = self._once("mutants", dict[str, Mutant], partial(draw, self._tree / SOURCE, seed, count))
+        self._mutants = self._once("mutants", dict[str, Mutant], partial(draw, self._tree / SOURCE, seed, count, areas))
         self.verdicts: dict[str, Verdict] = {}
 
     def execute(self) -> Iterator[str]:
@@ -115,6 +117,7 @@ def format_score(verdicts: dict[str, Verdict], area: str = "") -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
+    parser.add_argument("areas", nargs="*", choices=AREAS, help="default: all")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="default: a new one")
     parser.add_argument("--count", type=int, default=40, help="the number of mutants; default: %(default)s")
     parser.add_argument("--seconds", type=float, default=60, help="test time for one mutant; default: %(default)s")
@@ -122,12 +125,13 @@ def main() -> None:
     arguments = parser.parse_args()
     if not shutil.which("bwrap"):
         sys.exit("Mutants run in a sandbox, which needs Linux and bubblewrap 0.8 or later. Install bubblewrap.")
-    directory = ROOT / f"build/mutation/{arguments.seed}-{arguments.count}"
+    directory = ROOT / "build/mutation" / "-".join([str(arguments.seed), str(arguments.count), *arguments.areas])
     print(f"Seed {arguments.seed}. The copy and the logs are in {directory}.", flush=True)
-    run = Run(directory, arguments.seed, arguments.count, arguments.seconds)
+    areas = arguments.areas or list(AREAS)
+    run = Run(directory, arguments.seed, arguments.count, areas, arguments.seconds)
     for message in run.execute():
         print(message, flush=True)
-    for area in [*AREAS, ""]:
+    for area in [*areas, ""]:
         print(format_score(run.verdicts, area))
     if arguments.retry:
         for message in run.retry(arguments.retry):

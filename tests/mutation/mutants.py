@@ -10,7 +10,7 @@ import random
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import closing
 from itertools import accumulate, cycle, islice
 from pathlib import Path
@@ -25,7 +25,7 @@ SQL = "core/storage/sql/"
 SERVICES = "core/services/"
 AREAS = {
     "leases": [
-        *(f"{SQL}{name}.sql" for name in ("workers", "steps", "streams", "artifacts")),
+        *(f"{SQL}{name}.sql" for name in ("workers", "steps", "artifacts")),
         *(f"{SERVICES}{name}.py" for name in ("dispatch/workers", "dispatch/job_calls", "maintenance/rescuer")),
         "execution/worker/session.py",
     ],
@@ -44,8 +44,26 @@ AREAS = {
         *(f"core/storage/{name}.py" for name in ("files/blobs", "recovery/rotation")),
     ],
     "replay": [
-        *(f"sdk/replay/{name}.py" for name in ("journal", "scheduler", "steps", "children")),
-        *(f"job/{name}.py" for name in ("step_records", "steps", "checkpoints")),
+        *(f"sdk/replay/{name}.py" for name in ("journal", "scheduler", "children")),
+        "job/checkpoints.py",
+    ],
+    "steps": [
+        *(f"job/{name}.py" for name in ("step*", "nested_calls", "fingerprints", "closures")),
+        *("sdk/replay/steps.py", f"{SERVICES}jobs/steps.py"),
+    ],
+    "values": [
+        *(f"domain/values/{name}.py" for name in ("call_values", "annotated_classes", "stored_types", "type_*")),
+        *("sdk/values.py", f"{SQL}value_types.sql"),
+    ],
+    "streams": [
+        *(f"job/{name}.py" for name in ("emitting", "publishing", "stream")),
+        *(f"{SERVICES}jobs/{name}.py" for name in ("streams", "published")),
+        *(f"{SQL}{name}.sql" for name in ("streams", "published")),
+        "client/streams.py",
+    ],
+    "paused-stores": [
+        f"{SERVICES}guards/hold.py",
+        *(f"core/storage/{name}.py" for name in ("sqlite/copy_check", "recovery/restart")),
     ],
     "guards": [f"{SERVICES}guards/**/*.py", f"{SQL}guards/*.sql", "core/storage/sqlite/file_guard.py"],
 }
@@ -185,8 +203,8 @@ def shuffle_area(source: Path, area: str, seed: int) -> Iterator[Mutant]:
             yield msgspec.structs.replace(mutant, statements=statements)
 
 
-def draw(source: Path, seed: int, count: int) -> dict[str, Mutant]:
+def draw(source: Path, seed: int, count: int, areas: Collection[str]) -> dict[str, Mutant]:
     """Draw from each area in turn. The keys are names such as ``leases-1``."""
-    areas = {area: enumerate(shuffle_area(source, area, seed), 1) for area in AREAS}
-    turns = islice(cycle(AREAS), count)
-    return {f"{area}-{number}": mutant for area in turns for number, mutant in islice(areas[area], 1)}
+    shuffled = {area: enumerate(shuffle_area(source, area, seed), 1) for area in areas}
+    turns = islice(cycle(areas), count)
+    return {f"{area}-{number}": mutant for area in turns for number, mutant in islice(shuffled[area], 1)}

@@ -56,7 +56,8 @@ def test_every_pattern_matches_a_file():
 def test_a_seed_repeats_its_draw(tmp_path):
     (tmp_path / "job").mkdir()
     (tmp_path / "job/steps.py").write_text(PYTHON)
-    assert draw(tmp_path, 1, 30) == draw(tmp_path, 1, 30) != draw(tmp_path, 2, 30)
+    assert draw(tmp_path, 1, 30, AREAS) == draw(tmp_path, 1, 30, AREAS) != draw(tmp_path, 2, 30, AREAS)
+    assert draw(tmp_path, 1, 30, ["values"]) == {}
 
 
 def test_probes_report_only_the_mutants_that_would_differ(tmp_path):

@@ -42,6 +42,8 @@ TIER_OF_PAGE = {
     ROOT / "docs/how-to/cluster.md": (pytest.mark.cluster, pytest.mark.release),
 }
 LINK = re.compile(r"\]\((?P<target>[^)#:\s]+)(?:#[^)]*)?\)")
+PAGE_IN_TEXT = re.compile(r"\b(?P<page>docs/[\w/-]+\.md)(?:#(?P<section>[\w-]+))?")
+SECTION_IN_TEXT = re.compile(r'(?:"(?P<section>[^"\n]+)" )?in the (?P<page>[\w-]+) guide')
 LANGUAGES = {"console", "json", "python", "text", "toml", "typescript", ""}
 
 
@@ -109,6 +111,23 @@ def _change(unit: str, lines: str) -> str:
 def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
     targets = [match["target"] for match in LINK.finditer(page.read_text())]
     assert [target for target in targets if not (page.parent / target).exists()] == []
+
+
+def to_anchor(heading: str) -> str:
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+
+
+@pytest.mark.parametrize(("pattern", "path"), [(PAGE_IN_TEXT, "{}"), (SECTION_IN_TEXT, "docs/how-to/{}.md")])
+def test_every_page_that_the_product_names_exists(pattern: re.Pattern[str], path: str) -> None:
+    """`make site` checks the links between pages, but not those in hints and comments."""
+    files = [*ROOT.glob("src/**/*.py"), *ROOT.glob("src/**/*.html"), *filter(Path.is_file, ROOT.glob("deploy/**/*"))]
+    named = [(file, match) for file in files for match in pattern.finditer(file.read_text(errors="replace"))]
+    assert named
+    for file, match in named:
+        page = ROOT / path.format(match["page"])
+        assert page.is_file(), f"{file}: {match[0]}"
+        anchors = map(to_anchor, re.findall(r"^#+ (.+)", page.read_text(), re.MULTILINE))
+        assert not match["section"] or to_anchor(match["section"]) in anchors, f"{file}: {match[0]}"
 
 
 def test_every_limit_is_documented_with_its_value() -> None:

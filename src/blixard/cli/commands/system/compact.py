@@ -11,8 +11,9 @@ app = CommandGroup()
 
 
 @app.command(
-    help="Shrink the database of a stopped server or cluster node to the data that it holds. A database created before "
-    "release 0.5 needs this once; afterward it shrinks by itself when jobs are deleted.\n\n"
+    help="Shrink the database of a stopped server or cluster node to the data that it holds. A database normally "
+    "shrinks by itself when jobs are deleted. One from an earlier release may need this once; see "
+    "docs/how-to/upgrade.md.\n\n"
     "The remaining data must fit once more on its disk, and once in the temporary directory (TMPDIR).",
     epilog=examples("compact", "--data-dir /var/lib/blixard compact"),
 )

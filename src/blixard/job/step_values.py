@@ -20,6 +20,7 @@ from blixard.domain.values.typed_calls import CallTypes
 from blixard.domain.values.typed_json import attach_types
 from blixard.domain.values.typed_values import ValueCodec
 from blixard.errors import InvalidRequest, ValueRefused
+from blixard.job.naming import undecorate
 
 
 class StepCodec:
@@ -60,7 +61,7 @@ class StepCodec:
             raise ValueRefused(f"{self._subject} cannot be read: {error}", field="returns", hint=hint) from None
         except NotCarried as error:
             hint = (
-                "declare the type that the value has, or get its plain JSON with returns=dict or returns=list; "
+                "declare the type that the value has, or get its plain JSON with returns=dict, list or str; "
                 "`blixard retry --new-code` then continues with the stored value"
             )
             raise ValueRefused(f"{self._subject} cannot be read: {error}", field="returns", hint=hint) from None
@@ -90,7 +91,10 @@ def parse_returns(returns: object) -> Converter | None:
 def make_step_codec(
     name: str, function: Callable[..., object], returns: Converter | None, *, keeps_types: bool
 ) -> StepCodec:
-    codec = ValueCodec(lambda: returns or _find_result_type(function), returns is not None, keeps_types)
+    while isinstance(function, functools.partial):
+        function = function.func
+    is_decorated = returns is None and hasattr(undecorate(function), "__wrapped__")
+    codec = ValueCodec(lambda: returns or _find_result_type(function), returns is not None, keeps_types, is_decorated)
     return StepCodec(codec, f"the result of step {name!r}", _STEP_REMEDY)
 
 
@@ -102,8 +106,6 @@ def make_signal_codec(returns: object, *, keeps_types: bool) -> StepCodec:
 
 def _find_result_type(function: Callable[..., object]) -> Converter:
     """Return the converter for what a callable returns. It is not cached, since each call may have a new closure."""
-    while isinstance(function, functools.partial):
-        function = function.func
     if isinstance(function, type):
         return get_converter(function, AnnotationScope({}))
     is_callable_object = not inspect.isroutine(function) and not hasattr(function, "__wrapped__")

@@ -2,10 +2,14 @@
 
 import collections
 import datetime as dt
+import functools
 import math
 import types
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from pathlib import Path, PureWindowsPath
+from typing import Any, TypedDict
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -175,6 +179,101 @@ def test_other_arguments_are_refused_before_anything_is_stored(submitted, value,
     with pytest.raises(ValueRefused, match=reason):
         jobs.unannotated.submit(value)
     assert len(submitted) == 0
+
+
+ID = UUID(int=7)
+
+
+class Order(TypedDict):
+    id: str
+    price: Decimal
+
+
+def annotate(annotation):
+    def function(value): ...
+
+    function.__annotations__ = {"value": annotation, "return": annotation}
+    return function
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "reason"),
+    [
+        (str, ID, "is of type UUID, but is annotated as str"),
+        (int | str | None, Decimal(1), "'1' is of type Decimal"),
+        (str | list[str], dt.datetime(2024, 1, 1, tzinfo=ZoneInfo("UTC")), "is of type datetime"),
+        (dict[str, int], {"a": 1, 7: 1}, "the key 7 is not a string"),
+        (Mapping[str, Any] | None, {ID: 1}, "is of type UUID"),
+        (Sequence[str], ["a"] * 20 + [ID], r"\[20\]: .* UUID"),
+        (tuple[Decimal, str], (Decimal(1), ID), r"\[1\]: .* UUID"),
+        (list[dict[str, str]], [{"day": dt.date.min}] * 20, r"\[0\]\['day'\]: .* date"),
+        (Order, {"price": Decimal(1), "id": ID}, r"\['id'\]: .* UUID"),
+    ],
+)
+def test_a_value_is_refused_if_its_annotation_expects_the_string_of_its_json(annotation, value, reason):
+    codec = CallCodec(annotate(annotation))
+    with pytest.raises(ValueRefused, match=reason):
+        codec.write_call([value], {})
+    by_name = CallCodec(None).write_call([value], {})
+    with pytest.raises(NotCarried, match=reason):
+        codec.read_call(*msgspec.json.decode(by_name), find_types(by_name))
+    result = codec.result.write(value, is_output=True)
+    with pytest.raises(NotCarried, match=reason):
+        codec.result.read(result)
+    converting = CallCodec(annotate(annotation), keeps_types=False)
+    assert converting.write_call([value], {}) == encode_json([[value], {}])
+    assert converting.result.read(result) == msgspec.json.decode(result)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        *((each, ID) for each in (Any, object, str | UUID, str | Any, str | Exception, "str | Unknown")),
+        (str, Path("a")),
+        (float, Decimal(1)),
+        (list[str], {"a"}),
+        (list[str] | list[UUID], [ID]),
+        (dict, {7: ID}),
+        (dict[str, Any], {Size.SMALL: {7: ID}}),
+        (dict[str | int, str], {7: Size.SMALL}),
+        (dict[str | None, int], {None: 1}),
+        (dict[str | tuple[int, int], int], {(1, 2): 1}),
+        (dict[str, int] | dict[int, int], {7: 1}),
+        (Order, {"id": "a", "price": Decimal(1), "other": ID}),
+    ],
+)
+def test_other_annotations_let_a_value_keep_its_type(annotation, value):
+    codec = CallCodec(annotate(annotation))
+    data = codec.write_call([value], {})
+    assert codec.read_call(*msgspec.json.decode(data), find_types(data)) == ([value], {})
+    assert codec.result.read(codec.result.write(value, is_output=True)) == value
+
+
+def test_a_decorator_may_take_other_types_than_its_function():
+    codec = CallCodec(functools.wraps(annotate(str))(lambda value: value))
+    assert find_types(codec.write_call([ID], {}))
+
+
+def test_a_call_or_chain_that_expects_strings_is_refused(submitted):
+    with pytest.raises(ValueRefused, match="argument prices: the key 7 is not a string") as caught:
+        jobs.look_up.submit({7: 1}, "7")
+    assert "encoding='json'" in caught.value.hint
+    assert len(submitted) == 0
+    assert jobs.look_up.options(encoding="json").submit({7: 1}, Decimal(7)).result() == 1
+    made = jobs.unannotated.submit(ID)
+    for handle in (jobs.look_up.submit({}, made), jobs.join.submit(["a", made])):
+        with pytest.raises(JobFailed, match="is of type UUID, but is annotated as str"):
+            handle.result()
+
+
+@pytest.mark.usefixtures("submitted")
+def test_a_step_that_is_not_the_string_that_it_declares_is_not_repeated():
+    handle = jobs.step_to_text.submit()
+    with pytest.raises(JobFailed, match="step 'text' cannot be read: '7' is of type Decimal"):
+        handle.result()
+    jobs.calls.append("declared")
+    handle.retry()
+    assert (handle.result(), jobs.calls.count("text")) == ("7", 1)
 
 
 def test_a_circular_value_is_refused():

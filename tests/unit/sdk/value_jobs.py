@@ -162,3 +162,25 @@ class Grown:
 @app.job
 def grown(value: Grown) -> Grown:
     return value
+
+
+@app.job
+def look_up(prices: dict[str, int], order_id: str) -> int | None:
+    return prices.get(str(order_id))
+
+
+@app.job
+def join(names: list[str]) -> str:
+    return ",".join(map(str, names))
+
+
+@app.job
+def make_text() -> str:
+    calls.append("text")
+    return Decimal(7)
+
+
+@app.job(retries=2)
+def step_to_text() -> str:
+    returns = str if "declared" in calls else None
+    return blixard.current_job().step_options(returns=returns).step("text", make_text)

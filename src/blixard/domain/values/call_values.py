@@ -42,7 +42,8 @@ class CallCodec(msgspec.Struct, frozen=True):
         return self._make_codec(lambda: ANYTHING if function is None else get_call_types(function).yielded)
 
     def _make_codec(self, get_annotation: Callable[[], Converter]) -> ValueCodec:
-        return ValueCodec(get_annotation, self.is_inline and self.function is not None, self.keeps_types)
+        is_inline = self.is_inline and self.function is not None
+        return ValueCodec(get_annotation, is_inline, self.keeps_types, hasattr(self.function, "__wrapped__"))
 
     def _get_parameter(self, top: str | int, name: str | int) -> tuple[str, Converter]:
         if self.function is None:
@@ -117,4 +118,8 @@ class CallCodec(msgspec.Struct, frozen=True):
         top, name, *deeper = path
         codec = self._get_codec(top, name)
         argument = arguments[int(top)][name] if deeper else form  # type: ignore[index]  # the path is the submitter's
-        return codec.read_exactly(form, node, flattens=asks_for_plain(codec.get_annotation(), argument))
+        value = codec.read_exactly(form, node, flattens=asks_for_plain(codec.get_annotation(), argument))
+        for step in reversed(deeper):  # The annotation is that of the whole argument.
+            form, node = ([form], ("list", (node,))) if type(step) is int else ({step: form}, ("dict", None, (node,)))
+        codec.check_text(form, node)
+        return value

@@ -17,6 +17,7 @@ from blixard.domain.values.annotated_classes import ClassNotAnnotated, ObjectCon
 from blixard.domain.values.converters import ANYTHING, Converter, NotCarried, encode_plain
 from blixard.domain.values.json_text import encode_if_plain, encode_json
 from blixard.domain.values.stored_types import ANNOTATED, AS_IS, Node, decode_types, encode_types
+from blixard.domain.values.text_annotations import NotText, check_text
 from blixard.domain.values.type_reader import TypeReader
 from blixard.domain.values.type_writer import TypeWriter, Written
 from blixard.domain.values.typed_json import attach_types, find_types
@@ -33,6 +34,8 @@ class ValueCodec(msgspec.Struct, frozen=True):
     is_inline: bool = False
     keeps_types: bool = True
     """False for ``encoding="json"`` and for jobs from before 0.10, which neither store nor apply types."""
+    is_decorated: bool = False
+    """Whether the annotation is that of a wrapped function. Its decorator may add arguments, or convert values."""
 
     def write(self, value: Any, *, is_output: bool = False) -> bytes:
         """Return the value's JSON with its types. A job's output serves readers with any annotation and layout."""
@@ -57,6 +60,8 @@ class ValueCodec(msgspec.Struct, frozen=True):
         elif (plain := encode_if_plain(value)) is not None:
             return msgspec.Raw(plain), None
         form, node = TypeWriter(self.get_annotation, is_checked=is_checked, records_all=records_all).write(value)
+        if is_checked:
+            self.check_text(form, node)
         return form, (AS_IS, node) if self.is_inline else node
 
     def read(self, data: bytes) -> Any:
@@ -67,9 +72,21 @@ class ValueCodec(msgspec.Struct, frozen=True):
             return self.get_annotation().read(form) if self.is_inline else form
         if node == ANNOTATED:
             return self.get_annotation().read(form)
-        if not self.is_inline or is_as_is(node):
-            return self.read_exactly(form, node)
-        return self._read_foreign(form, node)
+        if self.is_inline and not is_as_is(node):
+            return self._read_foreign(form, node)
+        value = self.read_exactly(form, node)
+        self.check_text(form, node)
+        return value
+
+    def check_text(self, form: Any, node: Node) -> None:
+        """Raise ``NotText`` if the annotation expects JSON's string for a part that keeps its type."""
+        if node is None or self.is_decorated:
+            return
+        try:
+            annotation = self.get_annotation()
+        except Exception:  # noqa: BLE001 -- an annotation is arbitrary code, and standard values do not need one
+            return
+        check_text(annotation, form, node)
 
     def read_exactly(self, form: Any, node: Node, *, flattens: bool = False) -> Any:
         """Return the value that was written. ``flattens`` is as in ``TypeReader``."""
@@ -81,6 +98,9 @@ class ValueCodec(msgspec.Struct, frozen=True):
         reader = TypeReader(self.get_annotation, flattens=asks_for_plain(annotation, form))
         try:
             value = reader.read(form, node)
+            self.check_text(form, node)
+        except NotText:
+            return annotation.read(form)
         except ClassNotAnnotated:
             if not find_classes(annotation):
                 raise

@@ -11,17 +11,19 @@ import pytest
 from blixard.server.dashboard import logins
 from blixard.server.dashboard.login_page import MAX_FAILURES
 from blixard.server.dashboard.routing import PAGES
+from tests.support.path_keys import find_key
 from tests.unit.server.api.harness import Api
 
 UI = "http://127.0.0.1:3020/ui/"
 OURS = {"Sec-Fetch-Site": "same-origin"}
 
 
-async def log_in(api: Api, *scopes: str) -> None:
-    """Give the client a cookie for a fresh token."""
+async def log_in(api: Api, *scopes: str) -> str:
+    """Give the client a cookie for a fresh token, and return the overview's URL."""
     secret = (await api.token(*scopes))["Authorization"].partition(" ")[2]
     answer = await api.tcp.post(UI + "login", data={"token": secret}, headers=OURS)
     assert answer.status_code == 303, answer.text
+    return UI + find_key(answer)
 
 
 async def test_the_root_leads_to_the_dashboard(api: Api) -> None:
@@ -123,22 +125,22 @@ async def test_a_login_is_no_way_into_the_api(api: Api) -> None:
 
 
 async def test_a_changed_cookie_is_worth_nothing(api: Api) -> None:
-    await log_in(api, "read")
+    home = await log_in(api, "read")
     (cookie,) = api.tcp.cookies.jar
     assert cookie.value is not None
     assert cookie.has_nonstandard_attr("HttpOnly")
     for value in (cookie.value[:-8] + "AAAAAAAA", "", "x", "é", "A" * 5000):
         raw = f"{cookie.name}={value}".encode()
-        answer = await httpx.AsyncClient(transport=api.tcp._transport).get(UI + "jobs", headers={b"Cookie": raw})
+        answer = await httpx.AsyncClient(transport=api.tcp._transport).get(home + "jobs", headers={b"Cookie": raw})
         assert answer.status_code == 401
 
 
 @pytest.mark.parametrize("others", ['g_state={"i_l":0}', "=x", "a b;;;", "é=é", '"'])
 async def test_cookies_of_other_programs_on_this_host_do_not_end_a_login(api: Api, others: str) -> None:
-    await log_in(api, "read")
+    home = await log_in(api, "read")
     (cookie,) = api.tcp.cookies.jar
     raw = f"{others}; {cookie.name}={cookie.value}; {others}".encode()
-    answer = await httpx.AsyncClient(transport=api.tcp._transport).get(UI + "jobs", headers={b"Cookie": raw})
+    answer = await httpx.AsyncClient(transport=api.tcp._transport).get(home + "jobs", headers={b"Cookie": raw})
     assert answer.status_code == 200
 
 
@@ -206,7 +208,7 @@ async def test_wrong_tokens_are_refused_after_some(api: Api) -> None:
 async def test_a_login_leads_nowhere_else(api: Api, wanted: str) -> None:
     secret = (await api.token("read"))["Authorization"].partition(" ")[2]
     answer = await api.tcp.post(UI + "login", data={"token": secret, "wanted": wanted}, headers=OURS)
-    assert answer.headers["location"] == "./"
+    assert answer.headers["location"] == f"./{find_key(answer)}"
 
 
 async def test_a_link_on_another_site_leads_in_although_the_browser_keeps_the_cookie_back(api: Api) -> None:

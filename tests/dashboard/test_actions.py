@@ -25,6 +25,7 @@ from tests.cluster.addresses import pick_host
 from tests.dashboard.site import Site, Worker
 from tests.dashboard.watching import barriers, open_tab
 from tests.integration.serve_rig import running
+from tests.support.path_keys import KEY
 from tests.waiting import until
 
 PUSHED_ELSEWHERE = ("cluster/tokens", "people/somebody", "sandboxes/some/rollback")
@@ -353,12 +354,12 @@ def change_settings(person: Person, site: Site, receiver: str) -> None:
     person.push("Resume", "has been resumed")
 
 
-def sign_in_programs(person: Person, site: Site) -> None:
+def sign_in_programs(person: Person, site: Site, home: str) -> None:
     """Answer two programs that ask for a token as `blixard login` does."""
     for button, said in (("Deny", "was denied"), ("Confirm", "is signed in as admin")):
         digest = hashlib.sha256(button.encode()).hexdigest()
         code = site.ask("POST", "/sign-in", {"digest": digest, "client": "laptop"})["code"]
-        person.page.goto("/ui/confirm")
+        person.page.goto(f"{home}confirm")
         person.write(person.page.get_by_label("Code that"), code)
         person.push("Continue")
         person.push(button, said)
@@ -379,8 +380,9 @@ def use_tokens(person: Person, site: Site) -> None:
     person.write(page.get_by_label("Token", exact=True), secret)
     person.push("Log in")
     expect(page.get_by_label("Token", exact=True)).to_be_hidden()
-    sign_in_programs(person, site)
-    page.goto("/ui/settings")
+    home = page.url
+    sign_in_programs(person, site, home)
+    page.goto(f"{home}settings")
     person.push("Revoke…")
     person.push("Revoke it")
     expect(page.get_by_label("Token", exact=True)).to_be_visible()
@@ -400,7 +402,7 @@ def test_every_button_does_what_it_says(
 
     def note(request: Request) -> None:
         if request.method == "POST":
-            pushed.add(urlsplit(request.url).path.removeprefix("/ui/"))
+            pushed.add(KEY.sub("", urlsplit(request.url).path).removeprefix("/ui/"))
 
     with running(tmp_path, others=settings) as server:
         site = Site(server.url)

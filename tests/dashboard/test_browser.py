@@ -316,7 +316,7 @@ def test_a_page_asks_for_a_login_as_soon_as_its_token_is_revoked(
             page.goto("/ui/jobs?filter=state:failed")
             page.get_by_label("Token").fill(shown["secret"])
             page.get_by_role("button", name="Log in").click()
-            expect(page).to_have_url(f"{site.url}/ui/jobs?filter=state:failed")
+            page.wait_for_url("**/ui/~*/jobs?filter=state:failed")
             expect(page.locator("#filter")).to_have_value("state:failed")
 
             def revoke() -> None:

@@ -18,8 +18,9 @@ HOUR_AHEAD = "{ const right = Date.now; Date.now = () => right() + 3_600_000; }"
 
 
 def log_in_with_token(page, url):
-    """Unlike a sign-in link, a token gives a login that outlasts the server."""
-    page.request.post("/ui/login", form={"token": own_user.create_token(url)}, headers={"Origin": url})
+    """Unlike a sign-in link, a token gives a login that outlasts the server. Return the overview's URL."""
+    form = {"token": own_user.create_token(url)}
+    return page.request.post("/ui/login", form=form, headers={"Origin": url}).url
 
 
 def test_a_page_says_since_when_it_is_stale_and_goes_on_by_itself(browser: Browser, tmp_path: Path) -> None:
@@ -28,8 +29,7 @@ def test_a_page_says_since_when_it_is_stale_and_goes_on_by_itself(browser: Brows
         running(tmp_path, {"port": port}) as server,
         open_tab(browser, server.url, allowed="ERR_|htmx:sse:error", is_signed_in=False) as page,
     ):
-        log_in_with_token(page, server.url)
-        page.goto("/ui/queues")
+        page.goto(log_in_with_token(page, server.url) + "queues")
         Site(server.url).submit("before", queue="before")
         expect(page.locator("#row-before")).to_be_visible(timeout=PATIENCE)
         server.process.kill()
@@ -48,8 +48,7 @@ def test_a_form_that_is_sent_while_the_server_is_away_keeps_what_was_typed(brows
         running(tmp_path, {"port": port}) as server,
         open_tab(browser, server.url, allowed="ERR_|Failed to fetch|htmx:sse:error", is_signed_in=False) as page,
     ):
-        log_in_with_token(page, server.url)
-        page.goto("/ui/schedules")
+        page.goto(log_in_with_token(page, server.url) + "schedules")
         page.get_by_text("New schedule").click()
         page.get_by_label("Name").fill("nightly")
         page.get_by_label("Command").fill("./backup --all")
@@ -64,7 +63,7 @@ def test_a_form_that_is_sent_while_the_server_is_away_keeps_what_was_typed(brows
             expect(page.locator("#unsent")).to_be_hidden(timeout=PATIENCE)
             expect(page.get_by_label("Command")).to_have_value("./backup --all")
             form.get_by_role("button").click()
-            page.wait_for_url("**/ui/schedules/nightly")
+            page.wait_for_url("**/schedules/nightly")
             assert [each["name"] for each in Site(again.url).ask("GET", "/schedules")["schedules"]] == ["nightly"]
 
 

@@ -108,10 +108,10 @@ def test_revoking_a_leaked_token(browser, tmp_path):
             ["schedule miner", "secret KEY", "1 unfinished job from leaked", "sandbox shell"]
         )
         expect(page.get_by_text("blixard --namespace default schedule pause miner")).to_be_visible()
-        page.goto(f"{site.url}/ui/jobs?filter=actor:leaked")
+        page.goto(f"{site.url}/ui/jobs?filter=actor:leaked", wait_until="commit")
         expect(page.locator("table.jobs tbody tr")).to_have_count(1)
         page.get_by_role("button", name="Cancel…").click()
         page.get_by_role("button", name="Cancel", exact=True).click()
-        page.wait_for_url("**/ui/jobs?*")
+        page.wait_for_url("**/jobs?*")
         assert [site.state(job) for job in jobs] == ["cancelled", "pending"]
         page.close()

@@ -19,6 +19,7 @@ from blixard.server.api.auth.identity_provider import IdentityProvider
 from tests.dashboard.watching import open_tab
 from tests.identity import RunningProvider, run_provider
 from tests.integration.serve_rig import running as run_server
+from tests.support.path_keys import find_key
 from tests.unit.server.api.harness import Api, open_api
 
 UI = "http://127.0.0.1:3020/ui/"
@@ -62,7 +63,7 @@ async def test_the_way_to_the_provider_and_back_opens_the_wanted_page(api: Api, 
     page = await api.tcp.get(back, headers=FROM_THERE)
     assert page.status_code == 200
     assert (
-        'content="0; url=@data/jobs?state=failed"' in page.text
+        f'content="0; url={find_key(page)}@data/jobs?state=failed"' in page.text
     )  # a page, since the new cookie does not come along with a redirect
     assert (await api.tcp.get(UI + "@data/jobs?state=failed")).status_code == 200
     assert (await api.tcp.get("/jobs")).status_code == 401  # the cookie opens the dashboard only
@@ -118,7 +119,7 @@ async def test_a_rejected_groups_scope_is_left_out_once(api, provider, monkeypat
     second = (await reject(await _go_to_provider(api), "openid email groups")).headers["location"]
     assert "login.scopes" in (await reject(second, "openid email")).text
     page = await api.tcp.get(provider.send_back(second, "ada"), headers=FROM_THERE)
-    assert 'content="0; url=jobs"' in page.text
+    assert f'content="0; url={find_key(page)}jobs"' in page.text
 
 
 async def test_a_failing_userinfo_endpoint_takes_no_groups_away(api, provider, monkeypatch):
@@ -202,7 +203,7 @@ def test_a_real_browser_signs_in(browser: Browser, provider: RunningProvider, tm
         page.get_by_role("link", name="Sign in with localhost").click()
         page.get_by_role("button", name="ada", exact=True).click()
         expect(page.get_by_role("heading", name="Jobs")).to_be_visible()
-        assert page.url.endswith("/ui/jobs")
+        assert re.search(r"/ui/~\w+/jobs$", page.url)
         page.get_by_role("button", name="Log out").click()
         expect(page.get_by_role("heading", name="Log in")).to_be_visible()
         page.goto("/ui/members")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import Browser, expect
@@ -103,11 +105,12 @@ def test_a_browser_follows_a_link_and_the_login_ends_with_the_server(browser: Br
         page.goto("/ui/")
         expect(page.get_by_text("blixard dashboard")).to_be_visible()
         page.goto(own_user.create_link(server.url))
-        expect(page).to_have_url(f"{server.url}/ui/")
-        page.goto(f"/ui/jobs/{job}")
+        expect(page).to_have_url(re.compile(r"/ui/~\w+/$"))
+        home = urlsplit(page.url).path
+        page.goto(f"{home}jobs/{job}")
         page.get_by_role("button", name="Cancel").click()
         expect(page.locator("h1")).to_contain_text("cancelled")
         (login,) = (cookie for cookie in page.context.cookies() if "login" in cookie["name"])
     with running(tmp_path) as again:
         cookie = f"blixard_login_{again.url.rpartition(':')[2]}={login['value']}"
-        assert own_user.get(f"{again.url}/ui/", headers={"Cookie": cookie}).status_code == 401
+        assert own_user.get(again.url + home, headers={"Cookie": cookie}).status_code == 401

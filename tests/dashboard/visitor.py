@@ -11,6 +11,7 @@ import httpx
 
 from blixard.server.dashboard.dashboard import find_page, split_namespace
 from blixard.server.dashboard.routing import Page
+from tests.support import path_keys
 from tests.unit.server.api.harness import URL, Api
 
 UI = f"{URL}/ui/"
@@ -41,11 +42,11 @@ class Form:
 
 
 class Document(HTMLParser):
-    """A response with its links, its forms and the text of its ``main`` element."""
+    """A response with its links, its forms and the text of its ``main`` element. URLs have no path key."""
 
     def __init__(self, response: httpx.Response) -> None:
         super().__init__()
-        self.response, self.status, self.url = response, response.status_code, str(response.url)
+        self.response, self.status, self.url = response, response.status_code, path_keys.KEY.sub("", str(response.url))
         self.text = ""
         self.links: list[str] = []
         self._forms: dict[str, Form] = {}
@@ -63,16 +64,23 @@ class Document(HTMLParser):
         """Return the first form whose URL has this end."""
         return next(form for form in self.forms if form.url.endswith(end) and form.method == method)
 
+    def _resolve(self, link: str) -> str:
+        url = urljoin(str(self.response.url), link)
+        path = self.response.url.path
+        if url.startswith(UI) and path_keys.KEY.search(path) and not path.endswith("/live"):  # That is part of a page.
+            assert path_keys.KEY.search(url), f"{link} loses the path key"
+        return path_keys.KEY.sub("", url)
+
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         attributes = {name: value or "" for name, value in attrs}
         if tag == "main":
             self._words = []
         elif link := attributes.get("href" if tag == "a" else "src" if tag in {"img", "iframe"} else ""):
-            self.links += [] if link.startswith("#") else [urljoin(self.url, link).partition("#")[0]]
+            self.links += [] if link.startswith("#") else [self._resolve(link).partition("#")[0]]
         elif tag == "form":
             self._form_id = attributes.get("id") or str(len(self._forms))
-            url = urljoin(self.url, attributes.get("action") or urlsplit(self.url).path)
-            self._forms[self._form_id] = Form(self.url, attributes.get("method", "get").upper(), url)
+            url = self._resolve(attributes.get("action") or urlsplit(str(self.response.url)).path)
+            self._forms[self._form_id] = Form(str(self.response.url), attributes.get("method", "get").upper(), url)
         elif tag == "select":
             self._select = attributes
         elif tag in {"input", "textarea", "button"} or (tag == "option" and self._select):
@@ -126,6 +134,7 @@ class Visitor:
         self.client = httpx.AsyncClient(
             transport=api.tcp._transport, headers={"Sec-Fetch-Site": "same-origin"}, follow_redirects=True
         )
+        self.client.event_hooks = path_keys.ASYNC_HOOKS
 
     async def log_in(self, token: str) -> Document:
         return await self.submit((await self.open(UI)).form("login"), token=token)

@@ -9,14 +9,24 @@ from pathlib import Path
 from typing import Literal
 from urllib.parse import urlsplit
 
-from playwright.sync_api import Browser, ConsoleMessage, Page, Request
+import httpx
+from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Page, Request
 
 from tests.support import own_user
+from tests.waiting import PATIENCE
 
 AXE = (Path(__file__).parent / "vendor/axe.min.js").read_text()
 NOTE_REPORTS = (
     """addEventListener("securitypolicyviolation", (event) => console.error("policy: " + event.violatedDirective))"""
 )
+
+
+def sign_in(context: BrowserContext, url: str) -> None:
+    """Sign in as through a remote proxy with TLS. Such a login has no path key, so tests can use plain addresses."""
+    proxied = {"X-Forwarded-Host": "blixard.test", "X-Forwarded-Proto": "https"}
+    response = httpx.get(own_user.create_link(url), headers=proxied, trust_env=False, timeout=PATIENCE)
+    name, _, value = response.headers["set-cookie"].partition(";")[0].removeprefix("__Host-").partition("=")
+    context.add_cookies([{"name": name, "value": value, "url": url, "httpOnly": True, "sameSite": "Strict"}])
 
 
 @contextlib.contextmanager
@@ -58,7 +68,7 @@ def open_tab(
             wrong.append(f"request to {request.url}")
 
     if is_signed_in:
-        context.request.get(own_user.create_link(url), max_redirects=0)
+        sign_in(context, url)
     context.add_init_script(NOTE_REPORTS)
     page = context.new_page()
     page.on("console", note_message)
@@ -74,7 +84,7 @@ def open_tab(
 def open_page(browser: Browser, url: str) -> Page:
     """Return a tab that is signed in to the server at ``url``, and notes nothing."""
     page = browser.new_page()
-    page.request.get(own_user.create_link(url), max_redirects=0)
+    sign_in(page.context, url)
     return page
 
 

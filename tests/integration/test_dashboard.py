@@ -13,7 +13,7 @@ from blixard.server.dashboard.logins import IDLE_SECONDS, MAX_SECONDS
 from tests.dashboard.site import Site
 from tests.integration.serve_rig import running
 from tests.ports import hold_ports
-from tests.support import own_user
+from tests.support import own_user, path_keys
 from tests.waiting import PATIENCE
 
 MINUTE = 60
@@ -38,6 +38,7 @@ def server(tmp_path, monkeypatch):
 @contextlib.contextmanager
 def logged_in(url, token):
     with httpx.Client(base_url=f"{url}/ui/", headers={"Origin": url}, timeout=PATIENCE, trust_env=False) as browser:
+        browser.event_hooks = path_keys.HOOKS
         assert browser.post("login", data={"token": token}).status_code == 303
         yield browser
 

@@ -95,8 +95,7 @@ def test_only_the_socket_needs_no_token(tmp_path):
         assert browser.get("/ui/jobs").status_code == 401
         host.run("--server", url, "jobs")
         advice = until(lambda: host.log.read_text().partition("signs you in, run: blixard ")[2])
-        browser.get(host.run(*shlex.split(advice.splitlines()[0])))
-        assert browser.get("/ui/jobs").status_code == 200
+        assert browser.get(host.run(*shlex.split(advice.splitlines()[0])), follow_redirects=True).status_code == 200
 
 
 def test_store_calls(tmp_path):

@@ -310,13 +310,6 @@ def test_any_tcp_goes_through_a_forwarded_port(data_dir: Path, client: Client) -
         box.kill()
 
 
-def test_the_login_cookie_does_not_reach_a_forwarded_port(data_dir: Path, box: Sandbox) -> None:
-    with forwarded(data_dir, box.id, 8000) as (host, port):
-        headers = {"Cookie": "theme=dark; blixard_login_3020=session"}
-        page = httpx.get(f"http://{host}:{port}/", headers=headers, trust_env=False)
-    assert "theme=dark; blixard_login_3020=xxxxxxx" in page.text
-
-
 def test_without_a_server_a_port_is_forwarded_too(tmp_path: Path) -> None:
     with Client(lambda: open_client(data_dir=tmp_path)) as client, Sandbox.create("greeter", client=client) as box:
         start_greeting(box)

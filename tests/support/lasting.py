@@ -19,6 +19,7 @@ from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.protocol.workers import LINK_PROTOCOL
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
 from tests.support.e2b_port import E2bPort
+from tests.support.path_keys import find_key
 from tests.support.sandboxes import PAGE, start_page
 from tests.unit.server.api.harness import OFFER, SPEC
 from tests.waiting import PATIENCE, until
@@ -100,6 +101,7 @@ class Trials:
         self.link = urlsplit(self.post(f"/sandboxes/{self.box.id}/ports/8000", {})["url"])
         login = self.http.post("/ui/login", data={"token": secret}, headers={"Sec-Fetch-Site": "same-origin"})
         self.cookie = {"Cookie": login.headers["set-cookie"].partition(";")[0]}
+        self.path_key = find_key(login)
         self.e2b = E2bPort(e2b_url, None)
         stack.enter_context(self.e2b.http)
         self.inside = self.e2b.create(self.bearer, timeout=3600)
@@ -128,7 +130,7 @@ class Trials:
         return Connection(self.url, self.tls, method, routes.PREFIX + path, self.bearer | headers, body)
 
     def page(self, path):
-        return Connection(self.url, self.tls, "GET", f"/ui/{path}", self.cookie).start()
+        return Connection(self.url, self.tls, "GET", f"/ui/{self.path_key}{path}", self.cookie).start()
 
     def through_link(self, path, **headers):
         headers |= {"Host": self.link.netloc}

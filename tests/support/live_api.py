@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from blixard.server.api.http.listeners import HttpListener, bind_tcp, bind_unix
+from tests.support import path_keys
 from tests.unit.server.api.harness import Api, as_own_user, open_api
 from tests.waiting import PATIENCE
 
@@ -41,6 +42,7 @@ async def live_api(directory: Path) -> AsyncIterator[Live]:
             await listener.start()
         try:
             async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}/api/v1", timeout=PATIENCE) as client:
+                client.event_hooks = path_keys.ASYNC_HOOKS
                 yield Live(api, port, directory / "s.sock", client)
         finally:
             await api.public.waits.stop()

@@ -20,6 +20,7 @@ import httpx
 
 from blixard.protocol.transport.loopback import SOCKET_HEADER
 from blixard.system.unix_sockets import socket_address
+from tests.support import path_keys
 from tests.waiting import PATIENCE
 
 # Any: the options of httpx's clients and requests.
@@ -66,7 +67,8 @@ class _AsyncTransport(httpx.AsyncHTTPTransport):
 
 
 def client(**options: Any) -> httpx.Client:
-    return httpx.Client(transport=_Transport(verify=False), **{"timeout": PATIENCE, "trust_env": False, **options})
+    options = {"timeout": PATIENCE, "trust_env": False, "event_hooks": path_keys.HOOKS, **options}
+    return httpx.Client(transport=_Transport(verify=False), **options)
 
 
 def async_client(**options: Any) -> httpx.AsyncClient:

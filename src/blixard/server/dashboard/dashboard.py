@@ -30,7 +30,7 @@ from blixard.server.dashboard.forms.once import run_once
 from blixard.server.dashboard.live import LiveResponse
 from blixard.server.dashboard.live_views import JOB_SECONDS, SECONDS, LiveViews, ViewSource
 from blixard.server.dashboard.login_page import LoginPage, login_cookie, login_cookie_name, requested_page
-from blixard.server.dashboard.logins import Logins, get_cookie
+from blixard.server.dashboard.logins import Logins, get_cookie, get_path_key
 from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first
 from blixard.server.dashboard.routing import PAGES, Page
 from blixard.server.dashboard.templates import load_templates
@@ -63,7 +63,7 @@ class Dashboard:
 
     async def handle(self, scope: HTTPScope, receive: Receive) -> Response:
         """Handle a request. Errors are returned as responses."""
-        namespace, path = split_namespace(raw_path(scope).removeprefix(PATH))
+        namespace, path = split_namespace(raw_path(scope).removeprefix(PATH + get_path_key(scope)))
         if path.startswith(STATIC):
             return self._serve_static(scope, path.removeprefix(STATIC))
         try:
@@ -144,7 +144,8 @@ class Dashboard:
 
         if "once" in request.query:
             return Response(200, await render(), content_type=HTML, headers=list(SECURITY_HEADERS))
-        key = (request.url, request.access.namespace, request.is_in_namespace, request.access.scopes, path, query)
+        access = request.access
+        key = (request.url, request.top, access.namespace, request.is_in_namespace, access.scopes, path, query)
         seconds = JOB_SECONDS if "job_id" in parameters else SECONDS
         source = ViewSource(render, request.access.namespace, parameters.get("job_id"), seconds, page.poll_seconds)
         return LiveResponse(self._live_views, key, source, request.scope)

@@ -13,7 +13,7 @@ from blixard.server.api.http.bodies import is_encrypted, raw_path
 from blixard.server.api.http.client_address import client_address
 from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
-from blixard.server.dashboard.logins import MAX_SECONDS, Logins, end_session, get_cookie
+from blixard.server.dashboard.logins import MAX_SECONDS, Login, Logins, end_session, get_cookie
 from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first, is_safe_redirect
 
 if TYPE_CHECKING:
@@ -60,45 +60,56 @@ class LoginPage:
             )
             return self._render_form(request, HTTPStatus.TOO_MANY_REQUESTS, error, wanted=wanted)
         try:
-            access, cookie = await self._logins.begin(get_first(fields, "token").strip()[:256])
+            access, login = await self._logins.begin(request.scope, get_first(fields, "token").strip()[:256])
         except Unauthenticated as error:
             self._failures.add(address)
             await audit.record_rejection(SIGN_IN, request.access, address, "", error)
             return self._render_form(request, HTTPStatus.UNAUTHORIZED, error, wanted=wanted)
         await audit.record(SIGN_IN, access, address)
-        response = request.redirect(wanted if is_safe_redirect(wanted) else "")
-        response.headers.append(login_cookie(request.scope, cookie))
-        return response
+        return _enter(request, login, wanted if is_safe_redirect(wanted) else "")
 
     async def follow_link(self, request: PageRequest) -> Response:
         """Use up a sign-in link, set the login cookie and redirect to the overview. Raises ``LoginFailed``."""
-        response = request.redirect("")
         try:
-            cookie = await self._logins.redeem(get_first(request.query, "code"))
+            login = await self._logins.redeem(request.scope, get_first(request.query, "code"))
         except LoginFailed:
             with contextlib.suppress(Unauthenticated):  # The browser that has used the link may open it again.
-                await self._logins.resume(request.scope, _get_login_cookie(request))
-                return response
+                await self._logins.read(_get_login_cookie(request))
+                return request.redirect("")  # Without the path key, which a cookie alone must not reveal.
             raise
         context = request.context
         with contextlib.suppress(Unavailable):  # The operator needs the dashboard most when the store is in trouble.
             if await context.authenticator.token_exists():
                 await context.audit.record(SIGN_IN, TRUSTED, client_address(request.scope, context.trusted_proxies))
-        response.headers.append(login_cookie(request.scope, cookie))
-        return response
+        return _enter(request, login, "")
 
     @staticmethod
     def _render_form(request: PageRequest, status: int, error: BlixardError, *, wanted: str) -> Response:
         provider = request.context.provider
+        has_tried = isinstance(error, LoginFailed) or request.scope["method"] == "POST"
         return request.render(
             "login.html",
             status=status,
             error=error,
-            has_tried=isinstance(error, LoginFailed) or request.scope["method"] == "POST",
+            has_tried=has_tried,
+            may_resume=not has_tried and bool(_get_login_cookie(request)),
             wanted=wanted,
             provider=None if provider is None else provider.name,
-            wanted_there=raw_path(request.scope).partition("/ui/")[2].removesuffix(request.path) + wanted,
+            wanted_there=_get_namespace_part(request) + wanted,
         )
+
+
+def _enter(request: PageRequest, login: Login, page: str) -> Response:
+    """Set the cookie of a new login, and redirect to a page of the request's namespace."""
+    to_top = request.top.removeprefix(request.up)
+    response = request.redirect(to_top + login.path_key + _get_namespace_part(request) + page)
+    response.headers.append(login_cookie(request.scope, login.cookie))
+    return response
+
+
+def _get_namespace_part(request: PageRequest) -> str:
+    """Return the segment ``@NAME/`` of the request's path, or an empty string."""
+    return raw_path(request.scope).removeprefix(f"/ui/{request.path_key}").removesuffix(request.path)
 
 
 async def log_out(request: PageRequest) -> Response:

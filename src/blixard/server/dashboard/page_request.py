@@ -28,7 +28,7 @@ from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
 from blixard.server.api.operation import ApiContext, Endpoint, HttpCall
 from blixard.server.dashboard.forms import markup
-from blixard.server.dashboard.logins import get_cookie
+from blixard.server.dashboard.logins import get_cookie, get_path_key
 from blixard.server.dashboard.templates import MENU
 
 if TYPE_CHECKING:
@@ -88,6 +88,8 @@ class PageRequest:
         self.query = _parse_fields(scope["query_string"])
         self.up = "../" * path.count("/") or "./"
         """Relative path from this page to ``/ui/``. Links are relative because a proxy may add a path prefix."""
+        self.path_key = get_path_key(scope)
+        """If the URL has one, ``up`` and ``root`` lead to ``/ui/~KEY/``, so that links keep it."""
         self.namespaces: list[str] = []
         """The namespaces that the user can switch between; empty if there is only one."""
         self.home = access.namespace
@@ -145,6 +147,11 @@ class PageRequest:
     def root(self) -> str:
         """Relative path from this page to ``/ui/``, outside of any namespace."""
         return f"{self.up}../" if self.is_in_namespace else self.up
+
+    @property
+    def top(self) -> str:
+        """Relative path from this page to ``/ui/``, outside of any namespace and path key."""
+        return f"{self.root}../" if self.path_key else self.root
 
     def in_namespace(self, name: str) -> str:
         """Return the link to the same section of the menu in another namespace, or else to its overview."""

@@ -82,16 +82,13 @@ class SignIn:
             await audit.record_rejection(SIGN_IN, Access(DEFAULT_NAMESPACE, frozenset(), name=name), address, "", error)
             raise
         secret = await plane.tokens.sign_in(person.id, "dashboard", SESSION_SECONDS)
-        access, cookie = await self._logins.begin(secret, is_session=True)
+        access, login = await self._logins.begin(request.scope, secret, is_session=True)
         await audit.record(SIGN_IN, access, address)
         # Respond with a page rather than a redirect. Browsers withhold the new cookie on a navigation started by the
         # provider, but send it on one started by this page.
-        headers = (login_cookie(request.scope, cookie), _state_cookie(request.scope, ""))
-        return request.render(
-            "signed_in.html",
-            headers=headers,
-            wanted=state.wanted if state.wanted and is_safe_redirect(state.wanted) else "./",
-        )
+        headers = (login_cookie(request.scope, login.cookie), _state_cookie(request.scope, ""))
+        wanted = login.path_key + (state.wanted if is_safe_redirect(state.wanted) else "")
+        return request.render("signed_in.html", headers=headers, wanted=wanted or "./")
 
 
 async def _redirect(

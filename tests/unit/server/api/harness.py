@@ -23,6 +23,7 @@ from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.metrics import ApiMetrics
 from blixard.server.api.operation import ApiContext
 from blixard.testing.storage import memory_database
+from tests.support import path_keys
 
 URL = "http://127.0.0.1:3020"
 SPEC = {"name": "greet", "payload": {"kind": "command", "argv": ["true"]}}
@@ -129,4 +130,4 @@ def as_own_user(public: ServerMiddleware, local: ServerMiddleware) -> Door:
 
 def _client(door: Door) -> httpx.AsyncClient:
     transport = httpx.ASGITransport(app=door)  # type: ignore[arg-type]  # an ASGI application in another library's words
-    return httpx.AsyncClient(transport=transport, base_url=f"{URL}/api/v1")
+    return httpx.AsyncClient(transport=transport, base_url=f"{URL}/api/v1", event_hooks=path_keys.ASYNC_HOOKS)

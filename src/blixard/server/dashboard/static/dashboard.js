@@ -3,6 +3,13 @@
 
 const TICK = 1000, POLL = 5000, LOG_POLL = 500, MAX_LOG_LINES = 5000, STREAMS = 4, SLOT_WAIT = 1500;
 
+// A bookmark or a shared link lacks the login's path key. Unlike a cookie, this storage is closed to the host's other ports.
+const PATH_KEY = "blixard-path-key";
+const ownKey = document.querySelector("meta[name=path-key]"), resume = document.querySelector("meta[name=resume]");
+if (ownKey) localStorage.setItem(PATH_KEY, ownKey.content);
+const storedKey = resume && localStorage.getItem(PATH_KEY);
+if (storedKey && storedKey !== resume.dataset.tried) location.replace(resume.dataset.top + storedKey + resume.content + location.hash);
+
 // This machine's clock may be wrong, so times count from the server's. Small differences are caused by the network.
 const CLOCK_ERROR = 10000;
 const apart = Date.now() - Date.parse(document.querySelector("meta[name=server-time]").content);

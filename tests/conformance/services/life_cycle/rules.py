@@ -310,9 +310,9 @@ def check_bulk_deletion(ledger, stored, matched, reply, *, children):
     """Only selected jobs that nothing needs are deleted, and every other matching job is reported."""
     deleted = [job for job in stored if not job.is_stored]
     selected = {*matched, *(heir for job in deleted if children for heir in _list_heirs(job, stored))}
+    selected.update(job for job in stored if children and job.parent in deleted)  # Also of earlier histories.
     for job in deleted:
-        is_selected = job in selected or (children and job.parent in deleted)
-        require(is_selected, BULK, f"{job.id} was deleted, but not selected")
+        require(job in selected, BULK, f"{job.id} was deleted, but not selected")
         require(job.is_finished and not _is_needed(ledger, job), REPEATED, f"{job.id} was deleted, but is needed")
     kept = [job for job in selected if job.is_stored]
     require((reply.changed, reply.kept) == (len(deleted), len(kept)), BULK, f"the reply is wrong: {reply}")

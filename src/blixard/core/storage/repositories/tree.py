@@ -15,7 +15,10 @@ from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_TREE_JOBS
 from blixard.domain.state_machine import JobState
 from blixard.protocol.tree import AwaitedChildren
 
+JOBS_PER_SCAN = 10_000
+
 _after_decoder = msgspec.json.Decoder(list[list[list[str | int]]])
+_ids_decoder = msgspec.json.Decoder(list[str])
 _counts_decoder = msgspec.json.Decoder(dict[JobState, int])
 _summary_decoder = msgspec.json.Decoder(tuple[int | None, int | None, str | None])
 
@@ -89,8 +92,8 @@ class TreeRepository(Repository):
         return first_column(await self._database.read(self._sql["list_pending_descendants"], params))
 
     async def list_all_children(self, namespace: str, ids: Sequence[str]) -> list[str]:
-        """Return the ids of these jobs' children, which are read in pages."""
-        found: list[str] = []
+        """Return the ids of these jobs' children, also those from before a continuation. They are read in pages."""
+        found = await self._list_former_children(namespace, ids)
         params: Params = {"namespace": namespace, "ids": encode(ids), "parent": 0, "child": 0, "limit": MAX_BATCH_JOBS}
         while True:
             rows = await self._database.read(self._sql["list_children_of_jobs"], params)
@@ -99,8 +102,26 @@ class TreeRepository(Repository):
                 return found
             params = {**params, "parent": rows[-1][1], "child": rows[-1][2]}
 
-    async def find_parents(self, namespace: str, ids: Sequence[str]) -> dict[str, tuple[str, int]]:
-        """Map those of the jobs that have a parent to its id and creation time."""
-        params: Params = {"namespace": namespace, "ids": encode(ids)}
+    async def _list_former_children(self, namespace: str, ids: Sequence[str]) -> list[str]:
+        """A continuation deletes the rows in ``children``. ``jobs.parent`` stays, but has no complete index."""
+        rows = await self._database.read(self._sql["list_continued_jobs"], {"namespace": namespace, "ids": encode(ids)})
+        parents = [as_int(row[0]) for row in rows]
+        found: list[str] = []
+        after = min(parents, default=None)
+        while after is not None:
+            params: Params = {"parents": encode(parents), "after": after, "limit": JOBS_PER_SCAN}
+            (row,) = await self._database.read(self._sql["scan_former_children"], params)
+            found += _ids_decoder.decode(as_text(row[0]))
+            after = as_optional_int(row[1])
+        return found
+
+    async def find_parents(
+        self, namespace: str, ids: Sequence[str], *, any_history: bool = False
+    ) -> dict[str, tuple[str, int]]:
+        """Map those of the jobs that have a parent to its id and creation time.
+
+        A workflow that has since continued as new counts only with ``any_history``.
+        """
+        params: Params = {"namespace": namespace, "ids": encode(ids), "any_history": int(any_history)}
         rows = await self._database.read(self._sql["find_parents_of_jobs"], params)
         return {as_text(row[0]): (as_text(row[1]), as_int(row[2])) for row in rows}

@@ -100,11 +100,27 @@ SELECT j.id, k.parent, k.child FROM (
 ) AS k CROSS JOIN jobs AS j ON j.seq = k.child
 ORDER BY k.parent, k.child;
 
+-- name: list_continued_jobs
+-- The numbers of those of the jobs :ids that have continued as new.
+SELECT j.seq FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
+WHERE j.continued_after > 0;
+
+-- name: scan_former_children
+-- Among the :limit jobs after the number :after, the ids of the children of earlier histories of the workflows :parents.
+-- Then the cursor, if more may follow.
+WITH stretch AS MATERIALIZED (SELECT seq, parent FROM jobs WHERE seq > :after ORDER BY seq LIMIT :limit)
+SELECT (
+    SELECT json_group_array(j.id) FROM stretch CROSS JOIN jobs AS j ON j.seq = stretch.seq
+    WHERE +stretch.parent IN (SELECT value FROM json_each(:parents))
+        AND NOT EXISTS (SELECT 1 FROM children WHERE parent = j.parent AND child = j.seq)
+), (SELECT max(seq) FROM stretch HAVING count(*) = :limit);
+
 -- name: find_parents_of_jobs
--- For each of the jobs :ids that is its parent's child: its id, and the parent's id and creation time.
+-- For each of the jobs :ids that is its parent's child, with :any_history also of an earlier history: its id, and the parent's id and creation time.
 SELECT j.id, p.id, p.created_at
 FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
-CROSS JOIN children AS k ON k.parent = j.parent AND k.child = j.seq CROSS JOIN jobs AS p ON p.seq = k.parent;
+CROSS JOIN jobs AS p ON p.seq = j.parent
+WHERE :any_history OR EXISTS (SELECT 1 FROM children WHERE parent = j.parent AND child = j.seq);
 
 -- name: list_cancelled_descendants
 -- The descendants that the cancellation of the jobs :ids has reached, except the children of workflows, which a replay reopens.

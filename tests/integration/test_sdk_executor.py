@@ -464,8 +464,11 @@ def test_what_a_worker_could_not_find_is_refused_at_once(ours: Executor) -> None
         ours.submit(inner)
     with pytest.raises(InvalidRequest, match="is not callable"):
         ours.submit(3)  # type: ignore[call-overload]  # that is the mistake
-    with pytest.raises(InvalidRequest, match="refers to a different object"):
+    with pytest.raises(InvalidRequest, match="would run another function"):
         ours.submit(calls._make(), 3)
+    inner.__qualname__ = "missing"
+    with pytest.raises(InvalidRequest, match="refers to a different object"):
+        ours.submit(inner)
     assert ours.submit(calls.HIDDEN, 3).result() == 3  # Its top-level name leads to it.
     with pytest.raises(InvalidRequest, match=r"argument self: .*Counter"):
         ours.submit(calls.Counter(3).add, 4)

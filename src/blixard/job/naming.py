@@ -10,7 +10,7 @@ import functools
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import TypeVar
 
 from blixard.errors import InvalidRequest
@@ -45,7 +45,7 @@ def check_named(function: Callable[..., object]) -> None:
 def find_name(function: Callable[..., object]) -> tuple[str, str] | None:
     """Return the module and qualified name that lead to exactly this function, or None if there are none.
 
-    Raises ``InvalidRequest`` if a worker would run the function without its wrapper.
+    Raises ``InvalidRequest`` if a worker would run the function without its wrapper, or another function.
     """
     module, name = function.__module__, function.__qualname__
     found: object = sys.modules.get(module)
@@ -62,6 +62,7 @@ def find_name(function: Callable[..., object]) -> tuple[str, str] | None:
         if function in layers:
             return module, name + ".__wrapped__" * layers.index(function)
         if isinstance(function, MethodType) or not any(layer in layers for layer in _unwrap(function)):
+            _check_unambiguous(function, found)
             return None
     raise InvalidRequest(
         f"{module}:{name} refers to a different object on a worker, so the job would skip this function's wrapper",
@@ -69,6 +70,34 @@ def find_name(function: Callable[..., object]) -> tuple[str, str] | None:
         hint="write `name = app.job(wrapper(function))` at the top level of a module, and submit it "
         'under `if __name__ == "__main__":`',
     )
+
+
+def _check_unambiguous(function: Callable[..., object], found: object) -> None:
+    """Raise ``InvalidRequest`` if the module itself gives the function's name to ``found``, as it will on a worker.
+
+    A mock, a reload or a second import also replaces the function, but only in this process.
+    """
+    own, other = (_get_definition(each) for each in (function, found))
+    if own is None or other is None or own.__globals__ is not other.__globals__:
+        return
+    is_reloaded = own.__code__ is not other.__code__ and own.__code__.co_firstlineno == other.__code__.co_firstlineno
+    if own.__qualname__ != other.__qualname__ or is_reloaded:
+        return
+    if isinstance(function, MethodType):
+        reason, hint = "lacks the method's object or subclass", "call the method in a top-level function"
+    else:
+        reason, hint = "is defined again", "give each function its own name, or pass what differs as an argument"
+    raise InvalidRequest(
+        f"the job would run another function, because the name {own.__module__}:{own.__qualname__} {reason}",
+        field="function",
+        hint=hint,
+    )
+
+
+def _get_definition(function: object) -> FunctionType | None:
+    *_, inner = _unwrap(function)
+    inner = inner.__func__ if isinstance(inner, MethodType) else inner
+    return inner if isinstance(inner, FunctionType) else None
 
 
 def _unwrap(function: object) -> Iterator[object]:

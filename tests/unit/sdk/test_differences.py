@@ -81,6 +81,29 @@ def test_a_replaced_function_warns_once(caplog, monkeypatch):
     assert caplog.text.count("not the object that was submitted") == 1
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def f(): return 1\nkept = [f]\ndef f(): return 2",
+        "kept = []\nfor n in (1, 2):\n    def f(n=n): return n\n    kept.append(f)",
+        "class A:\n    @classmethod\n    def f(cls): return cls\nclass B(A): pass\nkept = [B.f]",
+        "class A:\n    def f(self, n=1): return n\nkept = [A().f]",
+    ],
+    ids=["defined twice", "loop", "inherited class method", "bound method"],
+)
+def test_a_name_that_would_run_another_function_is_refused(tmp_path, source):
+    (path := tmp_path / "shop.py").write_text(f"{source}\nfind_name(kept[0])")
+    with pytest.raises(InvalidRequest, match="would run another function"):
+        runpy.run_path(str(path), {"find_name": find_name}, "shop")
+
+
+def test_a_function_from_before_a_reload_is_not_refused(tmp_path):
+    (path := tmp_path / "shop.py").write_text(
+        "def f(): pass\nkept = [f]\nexec('def f(): pass')\nname = find_name(kept[0])"
+    )
+    assert runpy.run_path(str(path), {"find_name": find_name}, "shop")["name"] is None
+
+
 def test_a_decorator_around_a_job_function():
     assert find_function(f"{__name__}:outer")(5) == outer(5) == 10
     with inline(app):

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from blixard.client.dependencies.scan import scan_files
+from blixard.client.dependencies.scan import check_lock_is_read, scan_files
 from blixard.domain.image import (
     PASSWORD_HINT,
     Image,
@@ -28,13 +28,18 @@ from blixard.greenlets import unpatched
 EXPORT_TIMEOUT = 60.0
 
 
-def load_image(image: Image) -> tuple[Image, bytes | None]:
-    """Return the validated image as a spec needs it, and the blob to upload. Raises ``InvalidRequest``."""
+def load_image(image: Image, *, is_old_run: bool = False) -> tuple[Image, bytes | None]:
+    """Return the validated image as a spec needs it, and the blob to upload. Raises ``InvalidRequest``.
+
+    ``is_old_run`` is for a workflow that began before 0.10, whose replay must still get its children's images.
+    """
     image, content = image.with_absolute_paths(), None
     if image.python is not None:  # uv also accepts python3.12 and cpython@3.12.
         image = msgspec.structs.replace(image, python=re.sub(r"^c?python[-@]?(?=[\d<>=~])", "", image.python))
     if image.local_files:
         scan = scan_files(image)
+        if not is_old_run:
+            check_lock_is_read(scan.found)
         image = msgspec.structs.replace(image, index=image.index or scan.index)
         if scan.plain is not None:
             image, content = _with_lines(image, scan.plain)

@@ -168,6 +168,23 @@ def test_hints(name, content, hint):
     assert hint in raised.value.hint
 
 
+@pytest.mark.parametrize("tool", ["poetry", "pdm"])
+def test_a_lock_of_another_tool_needs_a_replacement(tool):
+    for name, text in {"pyproject.toml": PROJECT, f"{tool}.lock": "", "r.txt": "rich==2"}.items():
+        Path(name).write_text(text)
+    with pytest.raises(InvalidRequest, match=f"{tool}.lock") as raised:
+        read("pyproject.toml")
+    assert f"{tool} export" in raised.value.hint
+    # `retry --new-code` bundles the code of a stored job, and a stored workflow loads its children's images.
+    get_project_bundler(Image(lock="pyproject.toml"))
+    load_image(Image(lock="pyproject.toml"), is_old_run=True)
+
+    load_image(Image(lock="r.txt"))
+    read("pyproject.toml", requirements=["r.txt"])
+    Path("uv.lock").write_text(UV_LOCK)
+    assert not read("pyproject.toml")[1].notes
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("name", ["r.lock", "uv.lock"])
 def test_windows_files_give_the_same_image(encoding, name):

@@ -22,6 +22,7 @@ from blixard.errors import InvalidRequest
 
 MAX_CACHED_SCANS = 8
 _POETRY = "run `poetry export -o requirements.txt`, which needs poetry-plugin-export"
+_UNREAD_LOCKS = ("poetry.lock", "pdm.lock")
 _CONVERTERS = {
     r"poetry\.lock": _POETRY,
     r"pdm\.lock": "run `pdm export -o requirements.txt`",
@@ -68,6 +69,18 @@ def scan_files(image: Image) -> DependencyScan:
             _scans.clear()
         _scans[key] = scan
     return scan
+
+
+def check_lock_is_read(found: Collection) -> None:
+    """Raise ``InvalidRequest`` if a project's versions are only in a lock that uv ignores."""
+    project, files = found.project, found.files
+    if project is None or project.name != MANIFEST or files.is_locked or files.requirements:
+        return
+    for name in _UNREAD_LOCKS:
+        if found.exists(path := project.with_name(name)):
+            hint = f"{_CONVERTERS[re.escape(name)]}, and specify that file instead"
+            hint += "; to install the project too, add the line `-e .` to it"
+            raise file_error(path, "uv ignores it, so the job would get other versions", hint)
 
 
 def is_project_file(path: Path) -> bool:
@@ -160,7 +173,7 @@ def _check_manifest(found: Collection, path: Path, manifest: Table) -> None:
         raise file_error(path, "uv does not read the sources in [tool.pdm]", _CONVERTERS[r"pdm\.lock"])
     if not (project or "workspace" in settings or "dependency-groups" in manifest):
         raise file_error(path, "it has no [project] table", _POETRY if poetry else "specify its setup.py or setup.cfg")
-    for name in ("poetry.lock", "pdm.lock"):
+    for name in _UNREAD_LOCKS:
         if found.exists(path.with_name(name)):
             found.files.notes.append(f"uv ignores {name}; to use its versions, {_CONVERTERS[re.escape(name)]}")
 

@@ -29,10 +29,12 @@ from blixard.domain.values.typed_values import ValueCodec
 from blixard.errors import InvalidRequest, ValueRefused
 from blixard.job.callers import is_own_caller
 from blixard.job.calls import JobCallSender
+from blixard.job.thread_pools import share_with_pools
 from blixard.job.units import find_unit
 
 OWNERS_PER_CHANGE = 500
 _CURRENT: ContextVar[OwnerRun | None] = ContextVar("blixard owner of emitted values", default=None)
+share_with_pools(_CURRENT)
 
 
 class OwnerRun(msgspec.Struct, eq=False):

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -253,6 +254,51 @@ async def test_equal_calls_that_cannot_be_confused_are_accepted(rig):
 
     value_of(await replay(rig, body))
     assert calls == list("aabbccd")
+
+
+# Thread pools
+
+
+@any_job
+@pytest.mark.parametrize("form", ["default executor", "own executor", "submit"])
+async def test_a_call_in_a_thread_pool_belongs_to_the_step_that_submitted_it(rig, workflow, form):
+    def count():
+        return echo(len(calls))
+
+    async def outer():
+        call = job().step, "count", count
+        if form == "submit":
+            return pool.submit(*call).result()
+        return await asyncio.get_running_loop().run_in_executor(pool if form == "own executor" else None, *call)
+
+    async def body():
+        first = await job().step_async("outer", outer)
+        job().sleep(1)
+        return [first, await job().step_async("outer", outer), job().step("count", count)]
+
+    with ThreadPoolExecutor(1) as pool:
+        assert value_of(await replay(rig, body, workflow=workflow)) == [0, 1, 2]
+
+
+async def test_a_thread_pool_beside_a_step_makes_its_own_calls(rig):
+    async def body():
+        loop, started, counted = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
+
+        async def unrelated():
+            await loop.run_in_executor(pool, int)
+            started.set()
+            await counted.wait()
+
+        task = asyncio.create_task(job().step_async("unrelated", unrelated))
+        await in_order(started.wait, lambda: task)()
+        result = await loop.run_in_executor(pool, job().step, "count", lambda: echo(len(calls)))
+        counted.set()
+        await task
+        job().sleep(1)
+        return result
+
+    with ThreadPoolExecutor(1) as pool:
+        assert (value_of(await replay(rig, body)), calls) == (0, [0])
 
 
 # Runs that began before 0.10

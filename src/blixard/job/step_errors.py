@@ -1,6 +1,6 @@
 """Pickles the error of a durable step. Only that job loads it, and an installed app restricts how.
 
-A step whose error is lost runs again, and may then succeed. An incomplete copy is therefore better than none.
+A replay cannot pass a step whose error is lost. An incomplete copy is therefore better than none.
 """
 
 from __future__ import annotations

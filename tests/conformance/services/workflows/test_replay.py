@@ -16,7 +16,7 @@ from blixard.protocol.bulk import BulkAction, BulkRequest
 from blixard.protocol.jobs import JobFilter, SignalRequest
 from blixard.sdk.replay import children, journal, run, scheduler
 from tests.conformance.services.worker import NAMESPACE
-from tests.conformance.services.workflows.conftest import value_of
+from tests.conformance.services.workflows.conftest import make_old, value_of
 from tests.conformance.services.workflows.jobs import append, broken, calls, echo, listen
 
 pytestmark = pytest.mark.parametrize(
@@ -82,20 +82,37 @@ async def test_order_of_a_set(rig):
 # Steps
 
 
-@any_job
-async def test_unstorable_error_runs_again(rig, capsys, workflow):
-    async def pay():
-        calls.append("card")
-        raise ValueError([[str(row).ljust(500, fill) for row in range(300)] for fill in "ab"])
+class DeclinedError(ValueError):
+    pass
 
-    async def body():
-        with contextlib.suppress(ValueError):
-            await job().step_async("card", pay)
+
+def pay(problem):
+    calls.append("card")
+    rows = [[str(row).ljust(500, fill) for row in range(300)] for fill in "ab"]
+    raise ValueError(rows) if problem == "too large" else DeclinedError()
+
+
+@any_job
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("problem", ["too large", "class is gone"])
+async def test_a_step_whose_error_is_lost_stops_the_replay(rig, monkeypatch, workflow, is_old, problem):
+    def body():
+        with contextlib.suppress(Exception):
+            job().step("card", pay, problem)
         job().sleep(1)
 
-    value_of(await rig.advance((await rig.run(body, workflow=workflow)).id, 2))
-    assert calls == ["card", "card"]
-    assert "its error cannot be stored" in capsys.readouterr().err
+    if is_old:
+        await make_old(rig)
+    job_id = (await rig.run(body, workflow=workflow)).id
+    monkeypatch.delitem(globals(), "DeclinedError")
+    error = (await rig.advance(job_id, 2)).error
+    assert (error and error.type, len(calls)) == ((None, 2) if is_old else ("UnsafeRun", 1))
+
+
+@any_job
+async def test_a_retry_repeats_a_step_whose_error_is_lost(rig, workflow):
+    failed = await rig.run(lambda: job().step("card", lambda: calls or pay("too large")), workflow=workflow)
+    assert value_of(await rig.retry(failed.id)) == ["card"]
 
 
 @any_job

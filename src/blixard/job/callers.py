@@ -48,6 +48,11 @@ def is_own_caller() -> bool:
     return OWN_CALLER.get() in {threading.get_ident(), id(task)}
 
 
+def find_lasting_caller() -> object:
+    """Return a key for the job's own caller or the current task. Another thread may serve a pool, and gets None."""
+    return OWN_CALLER if is_own_caller() else _get_task()
+
+
 def is_only_caller() -> bool:
     """Return whether the job's own task calls, and no other task or thread exists. Daemons belong to libraries."""
     has_other_task = _get_task() is not None and len(sys.modules["asyncio"].all_tasks()) > 1

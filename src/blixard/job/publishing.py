@@ -47,7 +47,7 @@ class History(Protocol):
     calls: JobCallSender
     checkpoint_count: int
 
-    def check_refusal(self) -> None: ...
+    def check_call(self) -> None: ...
     def list_enclosing(self) -> list[int]: ...
     def has_passed(self, path: list[int]) -> bool: ...
     def is_replaying(self) -> bool: ...
@@ -148,7 +148,7 @@ class Publisher:
         """Return the request that stores a value, or None if an earlier attempt has got further."""
         check_published_key(key)
         data = _encode(key, value, codec)
-        self._steps.check_refusal()
+        self._steps.check_call()
         unit = find_unit()
         owners = (*(() if unit is None else (_digest(unit.path.encode()),)), *self._steps.list_enclosing())
         with self._lock:

@@ -43,5 +43,7 @@ async def drain_async(values: Any, codec: ValueCodec) -> None:
 
 
 def _encode(job: JobContext, value: object, codec: ValueCodec) -> YieldedValue:
+    steps = get_steps(job)
+    steps.check_call()
     encoded = encode_value(value, codec)
-    return YieldedValue(get_steps(job).stream.take_position(), encoded.value, encoded.types)
+    return YieldedValue(steps.stream.take_position(), encoded.value, encoded.types)

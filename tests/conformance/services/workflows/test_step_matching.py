@@ -11,7 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 import blixard
+from blixard.domain.job_io.publication import PUBLISH_CALL
+from blixard.domain.job_io.stream import STREAM_CALL
 from blixard.job.step_writes import record_write
+from blixard.job.steps import SUBMIT
 from tests.conformance.services.workflows.conftest import cluster_in_release, make_old, value_of
 from tests.conformance.services.workflows.jobs import broken, calls, echo
 
@@ -411,12 +414,79 @@ async def test_a_suspension_may_pass_through_handlers(rig, workflow, is_old):
     assert value_of(await replay(rig, body, workflow=workflow)) == "rested"
 
 
-async def test_a_step_may_follow_a_suspension_in_a_finally_block(rig):
+LATER_CALLS = {
+    "step": lambda: job().step("ship", echo, "ship"),
+    "child": lambda: job().submit(echo, "ship"),
+    "emit": lambda: job().emit("ship"),
+    "publish": lambda: job().publish("state", "ship"),
+}
+
+
+def list_effects(rig):
+    return calls + [kind for kind in (SUBMIT, STREAM_CALL, PUBLISH_CALL) if rig.job_calls[kind]]
+
+
+@pytest.mark.parametrize("call", LATER_CALLS.values(), ids=LATER_CALLS)
+async def test_a_call_after_a_caught_suspension_is_refused(rig, call):
+    ended = await rig.run(lambda: [skip_approval(), call()], workflow=False)
+    assert (ended.error.type, list_effects(rig)) == ("UnsafeRun", [])
+
+
+async def test_a_task_that_has_caught_its_suspension_is_refused(rig):
+    async def ship():
+        skip_approval()
+        LATER_CALLS["step"]()
+
+    async def body():
+        await asyncio.create_task(ship())
+
+    assert ((await rig.run(body, workflow=False)).error.type, calls) == ("UnsafeRun", [])
+
+
+@pytest.mark.parametrize("call", LATER_CALLS.values(), ids=LATER_CALLS)
+async def test_a_call_in_a_finally_block_follows_the_wait(rig, call):
     def body():
         try:
             job().sleep(1)
         finally:
-            job().step("close", echo, "closed")
+            call()
 
-    value_of(await replay(rig, body))
-    assert calls == ["closed"]
+    job_id = (await rig.run(body, workflow=False)).id
+    assert not list_effects(rig)
+    value_of(await rig.advance(job_id, 2))
+    assert list_effects(rig)
+
+
+async def test_a_suspension_does_not_start_a_fallback(rig):
+    def body():
+        try:
+            job().sleep(1)
+        except BaseException:
+            return job().step("cancel", echo, "cancel")
+        return job().step("ship", echo, "ship")
+
+    assert (value_of(await replay(rig, body)), calls) == ("ship", ["ship"])
+
+
+async def test_a_step_cannot_turn_its_suspension_into_a_stored_error(rig):
+    def approve():
+        skip_approval()
+        raise ValueError
+
+    def body():
+        try:
+            job().step("approve", approve)
+        except ValueError:
+            job().step("cancel", echo, "cancel")
+
+    assert ((await rig.run(body, workflow=False)).error.type, calls) == ("UnsafeRun", [])
+
+
+async def test_other_tasks_continue_after_a_suspension(rig):
+    async def body():
+        approval = asyncio.create_task(job().wait_for_any_async("approval"))
+        await asyncio.wait([approval])
+        await job().step_async("request", fetch, "request")
+        await approval
+
+    assert ((await rig.run(body, workflow=False)).error, calls) == (None, ["request"])

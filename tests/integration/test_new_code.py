@@ -211,10 +211,14 @@ if __name__ == "__main__":
 """
 
 
-def test_a_parent_is_retried_and_options_that_do_not_apply_are_named(run, tmp_path):
+def test_a_parent_is_retried_unless_its_options_have_changed(run, tmp_path):
     (tmp_path / "work" / "pipeline.py").write_text(PARENT)
     parent = run("pipeline.py", module=None).stdout.strip()
     mend(tmp_path, "][2]", "][1]")
     mend(tmp_path, "LIMIT = 50", "LIMIT = 90")
-    assert "changed options of pipeline:parent do not apply: timeout." in run("retry", "--new-code", parent).stderr
+    refused = run("retry", "--new-code", parent)
+    assert (refused.returncode, "changed options of pipeline:parent: timeout" in refused.stderr) == (2, True)
+    mend(tmp_path, "LIMIT = 90", "LIMIT = 50")
+    mend(tmp_path, "timeout=LIMIT", "timeout=LIMIT, schedule='0 3 * * *'")
+    assert run("retry", "--new-code", parent).returncode == 0
     assert run("wait", parent).returncode == 0

@@ -194,7 +194,7 @@ class JobHandle(Parent, Generic[R_co]):
         ``reopen`` takes the ids of a workflow's failed children or maps. They run again even though the workflow has
         handled their failures. It implies ``pipeline=True``.
 
-        Jobs keep the options they were submitted with. A warning lists any that the new code has changed.
+        Jobs keep the options they were submitted with. New code that has changed them raises ``InvalidRequest``.
         """
         check_option_type("new_code", new_code, bool | str | os.PathLike, "a boolean or a path")
         check_option_type("reopen", reopen, Iterable, "an id or a list of ids")

@@ -8,7 +8,7 @@ import inspect
 import os
 import shlex
 import sys
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -35,6 +35,7 @@ from blixard.execution.bundling.bundler import Bundler, check_defined, import_ro
 from blixard.execution.bundling.declared_files import read_included
 from blixard.execution.bundling.typed import INTERACTIVE_MODULE
 from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
+from blixard.sdk.options import NOT_STORED_IN_JOBS
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -85,15 +86,16 @@ class NewCodeRetrier:
         """Requeue a job and the jobs that failed or were cancelled along with it. This fills in ``request.code``.
 
         Raises the same errors as ``AsyncClient.retry_with_code``. Raises ``InvalidRequest``, and changes nothing, if
-        the code is not found or lacks a function that would be called again.
+        the code is not found, or if a function that would be called again is missing or declares other options.
         """
         planned = (await self._client.retry_with_code(job_id, msgspec.structs.replace(request, dry_run=True))).jobs
         if not planned:
             return PipelineRetry([], {})
         files = await self._find_code(planned, job_id)
-        warnings = list(self._compare_options(planned))
+        self._check_options(planned)
         if request.dry_run:
-            return PipelineRetry(planned, files, warnings)
+            return PipelineRetry(planned, files)
+        warnings = []
         for old in files.keys() - self._stored.keys():
             current = self._current[old]
             assert isinstance(current, CurrentCode)  # otherwise it would not be in files
@@ -103,8 +105,8 @@ class NewCodeRetrier:
         request = msgspec.structs.replace(request, code={old: self._stored[old] for old in files})
         return PipelineRetry((await self._client.retry_with_code(job_id, request)).jobs, files, warnings)
 
-    def _compare_options(self, jobs: Sequence[PipelineJobView]) -> Iterator[str]:
-        """Yield one warning for each function whose decorator has changed, since a retry keeps the job's options."""
+    def _check_options(self, jobs: Sequence[PipelineJobView]) -> None:
+        """Refuse a function whose decorator has changed, since a retry keeps the job's options."""
         for job in jobs:
             if job.code is None or job.function is None or (job.code, job.function) in self._compared:
                 continue
@@ -114,13 +116,15 @@ class NewCodeRetrier:
                 continue
             module, _, name = job.function.partition(":")
             old, new = read_module(code.earlier, module), read_module(code.content, module)
-            changed = find_changed_options(old, new, name) if old and new else []
+            declared = find_changed_options(old, new, name) if old and new else []
+            changed = [option for option in declared if option not in NOT_STORED_IN_JOBS]
             if "include" in changed and self._included[job.code][job.function]:
                 changed.remove("include")
             if changed:
-                yield (
-                    f"changed options of {job.function} do not apply: {', '.join(changed)}. A retry keeps the options "
-                    "that the job was submitted with; submit it again to use the new ones"
+                raise InvalidRequest(
+                    f"a retry cannot apply the changed options of {job.function}: {', '.join(changed)}",
+                    field="new_code",
+                    hint=f"submit the job again to use them, or restore them until you have retried {job.id}",
                 )
 
     async def _find_code(self, jobs: Sequence[PipelineJobView], job_id: str) -> dict[str, Path | None]:

@@ -54,6 +54,8 @@ from blixard.sdk.parent import Parent
 from blixard.sdk.submitting.arguments import BoundCall
 
 SCHEDULE_POLICIES = ("missed", "max_missed", "overlap", "jitter")
+NOT_STORED_IN_JOBS = frozenset(("schedule", "timezone", *SCHEDULE_POLICIES, "job_globals"))
+"""A sync applies the schedule, and the submitter applies ``job_globals``."""
 _PATH_OPTIONS = frozenset({"allow_read", "allow_write", "input", "include"})
 
 

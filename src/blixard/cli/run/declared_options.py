@@ -19,10 +19,8 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.unique import UniquePolicy
 from blixard.errors import InvalidRequest
-from blixard.sdk.options import SCHEDULE_POLICIES, JobOptions, OptionArguments
+from blixard.sdk.options import NOT_STORED_IN_JOBS, JobOptions, OptionArguments
 
-_SKIPPED = frozenset(("schedule", "timezone", *SCHEDULE_POLICIES, "job_globals"))
-"""A sync applies the schedule. ``check_variables`` applies ``job_globals``."""
 _OVERRIDING_FLAGS: Mapping[str, tuple[str, ...]] = {
     "retry": ("retries",),
     "run_at": ("at", "delay"),
@@ -76,7 +74,7 @@ def select_declared(
 
 
 def _is_overridden(name: str, value: object, flags: CliJobOptions) -> bool:
-    if name in _SKIPPED or (name in {"retry_on", "no_retry_on"} and flags.retries == 0):
+    if name in NOT_STORED_IN_JOBS or (name in {"retry_on", "no_retry_on"} and flags.retries == 0):
         return True
     if (name == "warm" and flags.runs_in_vm) or (name == "vm_mode" and flags.isolation is not Isolation.STANDARD):
         return True  # These two cannot be combined with the flag, and have no flag that turns them off.

@@ -260,7 +260,7 @@ def test_importing_a_module_starts_nothing() -> None:
     """Tools import every module of a package; the guest's agent, run by one of them, would make a guest of the host."""
     assert list(calls_when_loaded(ast.parse("for each in (1, 2):\n    main()"))) == ["main"]
     called = {name for path in SOURCES for name in calls_when_loaded(parse(path))}
-    declared = {name for name in called if name.startswith(("app.", "group."))}
+    declared = {name for name in called if name.startswith(("app.", "group.", "share_with_pools"))}
     assert called - declared == {"importlib.import_module", "threading._register_atexit", "warnings.filterwarnings"}
 
 

@@ -8,7 +8,15 @@ import shutil
 from pathlib import Path
 
 from tests.support import previous_release
-from tests.support.environments import CONSTRAINTS, create_once, create_venv, install_commit, output, pip_install
+from tests.support.environments import (
+    CONSTRAINTS,
+    create_once,
+    create_venv,
+    install_cluster_store,
+    install_commit,
+    output,
+    pip_install,
+)
 
 ROOT = Path(__file__).resolve().parents[1]
 RELEASE = previous_release.VERSION
@@ -33,19 +41,13 @@ def release() -> Path:
 
 @functools.cache
 def checkout_with_cluster() -> Path:
-    return _install_cluster_store(checkout())
+    return install_cluster_store(checkout())
 
 
 @functools.cache
 def release_with_cluster() -> Path:
     """Return a second environment of the release, because the tests share the first."""
-    return _install_cluster_store(install_commit(RELEASE_COMMIT, "bench-cluster"))
-
-
-def _install_cluster_store(venv: Path) -> Path:
-    """Install the store that is built from the environment's own sources. Each version is compiled once."""
-    output(venv / "bin/python", "-m", "blixard.core.cluster.binding")
-    return venv
+    return install_cluster_store(install_commit(RELEASE_COMMIT, "bench-cluster"))
 
 
 @functools.cache

@@ -12,7 +12,7 @@ from blixard.core.cluster.certificates import make_authority
 from blixard.core.cluster.identity import load_identity
 from tests.cluster.addresses import write_certificate
 from tests.support import previous_release
-from tests.support.environments import output
+from tests.support.environments import install_cluster_store
 from tests.support.manual import Section
 from tests.support.processes import ROOT
 from tests.support.runbooks import DATA_DIR, open_site
@@ -254,7 +254,7 @@ async def test_rolling_upgrade(site, hosts):
     for host in hosts:
         host.install_previous_release()
     # With an empty cache, building that release's store needs a package index, which the private network lacks.
-    await asyncio.to_thread(output, hosts[0].venv / "bin/python", "-m", "blixard.core.cluster.binding")
+    await asyncio.to_thread(install_cluster_store, hosts[0].venv)
     for host in hosts:
         await host.follow(setup)
     await site.create_cluster(hosts)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 
+from blixard.core.cluster.binding import find_cache
 from tests.cache import CACHE
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -21,6 +22,14 @@ CONSTRAINTS = ROOT / "scripts/constraints.txt"
 
 def output(*command: str | Path) -> str:
     return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+
+
+def install_cluster_store(venv: Path) -> Path:
+    """Install the store that is built from the environment's own sources. Each version is compiled once."""
+    # Release 0.9 fetches its crates only if it has to patch the engine again.
+    (find_cache() / "source/patched/digest").unlink(missing_ok=True)
+    output(venv / "bin/python", "-m", "blixard.core.cluster.binding")
+    return venv
 
 
 def create_once(name: str, state: str, create: Callable[[Path], object]) -> Path:

@@ -4,7 +4,7 @@ import functools
 
 from tests.counterparts.install import celery_packages
 from tests.support import previous_release
-from tests.support.environments import CONSTRAINTS, install_commit, output, pip_install
+from tests.support.environments import CONSTRAINTS, install_cluster_store, install_commit, pip_install
 
 
 @functools.cache
@@ -12,7 +12,7 @@ def previous_python():
     """Return the interpreter of the previous release, with its own cluster store and Django."""
     venv = install_commit(previous_release.COMMITS[previous_release.VERSION], "soak")
     pip_install(venv, "--constraint", CONSTRAINTS, "django", "django-tasks")
-    output(venv / "bin/python", "-m", "blixard.core.cluster.binding")
+    install_cluster_store(venv)
     return venv / "bin/python"
 
 

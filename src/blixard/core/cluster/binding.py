@@ -145,6 +145,7 @@ class _BuildDirectory:
             if not copy.exists() or copy.read_bytes() != content:
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 copy.write_bytes(content)
+        run_build_command(["cargo", "fetch", "--quiet", "--locked"], self.directory)
         digest = self._digest_patches()
         digest_file = self._patched / "digest"
         if not digest_file.exists() or digest_file.read_text() != digest:
@@ -159,8 +160,7 @@ class _BuildDirectory:
         return hashlib.sha256(b"".join(patch.read_bytes() for patch in self._list_patches())).hexdigest()
 
     def _patch_engine(self) -> None:
-        """Fetch and copy the engine's crates, and apply Blixard's patches."""
-        run_build_command(["cargo", "fetch", "--quiet", "--locked"], self.directory)
+        """Copy the engine's fetched crates, and apply Blixard's patches."""
         shutil.rmtree(self._patched, ignore_errors=True)
         fetched = Path(os.environ.get("CARGO_HOME") or Path.home() / ".cargo") / "registry" / "src"
         for patch in self._list_patches():

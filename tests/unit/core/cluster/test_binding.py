@@ -9,8 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from blixard.core.cluster.binding import digest_sources, find_cargo, find_sources, install_binding
+from blixard.core.cluster.binding import _BuildDirectory, digest_sources, find_cargo, find_sources, install_binding
 from blixard.errors import NotSupportedHere
+
+OFFLINE_CARGO = """#!/bin/sh
+read crate <Cargo.lock
+[ "$1" != fetch ] || : >"$HOME/$crate"
+[ -e "$HOME/$crate" ]
+"""
 
 
 @pytest.fixture
@@ -60,3 +66,18 @@ def test_a_wheel_is_kept_for_its_sources_and_its_compiler(programs: Path, tmp_pa
     assert digest_sources(copy, "cargo 9.0.1") != digest_sources(sources, cargo)
     (copy / "src" / "lib.rs").write_text("")
     assert digest_sources(copy, cargo) != digest_sources(sources, cargo)
+
+
+def test_a_changed_lock_is_fetched_although_the_patches_are_the_same(programs: Path, tmp_path: Path) -> None:
+    cargo = programs / "cargo"
+    cargo.write_text(OFFLINE_CARGO)
+    cargo.chmod(0o755)
+    sources = tmp_path / "sources"
+    sources.mkdir()
+    build = _BuildDirectory(sources, tmp_path / "cache", "cargo 9.0.0")
+    (build.directory / "patched").mkdir(parents=True)
+    (build.directory / "patched/digest").write_text(build._digest_patches())
+    for crate in ("old-crate", "new-crate"):
+        (sources / "Cargo.lock").write_text(f"{crate}\n")
+        build.prepare()
+        assert (tmp_path / crate).exists()

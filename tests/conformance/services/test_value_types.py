@@ -110,6 +110,14 @@ async def test_a_history_with_types_stays_on_new_workers(plane, worker, old):
     assert (await ask(worker, await worker.claim_one(), "step", {"position": 0, "name": "a"}))["types"] == DECIMAL
 
 
+async def test_a_plain_history_reaches_an_old_worker(plane, worker, old):
+    [job_id] = await submit(plane, spec=make_spec(retry=RetryPolicy(retries=1, delay=0, jitter=0)))
+    ref = await worker.claim_one()
+    await ask(worker, ref, "step_done", {"position": 0, "name": "a", "started_at": 0, "value": "1"})
+    await worker.finish(ref, failed())
+    assert [job.ref.job_id for job in await old.claim()] == [job_id]
+
+
 async def test_a_signal_with_types_waits_for_a_new_worker(plane, worker, old):
     [job_id] = await submit(plane)
     ref, wait = await old.claim_one(), {"position": 0, "name": "n"}

@@ -111,6 +111,10 @@ def test_the_json_is_that_of_the_json_encoding(value):
     assert CODEC.write(value) == converted
 
 
+def test_a_finite_numpy_float_stays_a_number_beside_a_value_with_a_type():
+    assert CODEC.write([np.float32(1.5), np.float32("inf"), Decimal(1)]) == b'[1.5,"inf","1"]'
+
+
 @settings(max_examples=15, phases=[Phase.generate])  # Each example runs twenty jobs, so shrinking would take minutes.
 @given(VALUES, nest(STANDARD))
 def test_a_value_arrives_through_every_place(value, standard):
@@ -247,6 +251,11 @@ def test_other_annotations_let_a_value_keep_its_type(annotation, value):
     data = codec.write_call([value], {})
     assert codec.read_call(*msgspec.json.decode(data), find_types(data)) == ([value], {})
     assert codec.result.read(codec.result.write(value, is_output=True)) == value
+
+
+def test_the_refusal_of_a_class_names_the_annotation():
+    with pytest.raises(ValueRefused, match="is of type Row, which the annotation int does not name"):
+        CallCodec(annotate(int)).write_call([Row(1)], {})
 
 
 def test_a_decorator_may_take_other_types_than_its_function():

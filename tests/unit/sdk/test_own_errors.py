@@ -150,3 +150,12 @@ def test_a_run_that_began_before_gets_only_builtin_classes(monkeypatch):
     error = fail(f"{__name__}.Frozen", "OSError")
     assert isinstance(error, OSError)
     assert not isinstance(error, Frozen)
+
+
+class ValidationError(Exception):
+    pass
+
+
+def test_an_error_with_the_name_of_pydantic_s_is_stored_like_any_other():
+    error = load_error(dump_error(ValidationError("too long", 7)))
+    assert (type(error), error.args) == (ValidationError, ("too long", 7))

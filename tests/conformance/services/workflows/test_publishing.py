@@ -252,6 +252,21 @@ async def test_an_earlier_failure_publishes_only_what_is_new(rig, stored):
     assert stored == ["a", "b", "c", "failed"]
 
 
+async def test_replayed_calls_count_once_among_the_recent_ones(rig, stored):
+    def body():
+        if job().attempt == 3:
+            job().publish("status", "failed")
+            fail_in(3)
+        for number in range(RECENT_CALLS // 2 + job().attempt):
+            job().publish("status", number)
+        fail_in(1, 2)
+
+    failed = await rig.run(body, workflow=False)
+    await rig.retry(failed.id)
+    await rig.retry(failed.id)
+    assert stored == [*range(RECENT_CALLS // 2 + 2), "failed"]
+
+
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [

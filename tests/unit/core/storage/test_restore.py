@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import datetime as dt
 import itertools
 import re
 import tarfile
@@ -23,9 +24,11 @@ from blixard.core.storage.sqlite.migrator import load_migrations
 from blixard.domain.rules.event_range import choose_gap_end
 from blixard.domain.schedule import MissedPolicy, Schedule, Timing
 from blixard.errors import Conflict, EventsGone, SessionExpired
+from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.protocol.events import EventFilter
 from blixard.protocol.history import HistoryRange
 from blixard.protocol.schedules import PutScheduleRequest
+from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.receiver import Receiver
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
@@ -177,6 +180,14 @@ async def test_sessions_end_and_leased_at_most_once_jobs_fail(stores, original):
     assert [await state(restored, job) for job in jobs] == ["pending", "pending", "failed", "failed"]
 
 
+async def test_a_worker_may_have_newer_files_than_a_restored_checkpoint(stores, original):
+    row = SandboxRow.new(NAMESPACE, CreateSandboxRequest(id="box_1"), holder="worker")
+    row.checkpoint = Checkpoint([], dt.datetime.now(dt.UTC), False)
+    await SandboxRows(original).add(row)
+    restored = await stores.restore(original)
+    assert [(await SandboxRows(plane).get("box_1")).is_dirty for plane in (original, restored)] == [False, True]
+
+
 async def test_a_hold_stops_claims_until_another_process_resumes(stores, original):
     (job,) = await submit(original)
     plane = await stores.restore(original, is_paused=True)
@@ -271,6 +282,16 @@ async def test_copies_that_an_earlier_release_made_share_an_origin(stores, tmp_p
         await plane.identity.load_origin()
         origins.append(plane.identity.origin)
     assert origins[0] == origins[1] != origins[2]
+
+
+async def test_pruning_does_not_wait_for_webhooks_after_a_short_hold(stores, original):
+    async with Receiver() as receiver:
+        await add(original, receiver.url, events=["submitted"])
+        await submit(original)
+        restored = await stores.restore(original, is_paused=True)
+        stores.clock.advance(60)
+        await resume(restored)
+        assert not await restored.hold.holds_pruning()
 
 
 @pytest.mark.parametrize("is_sent", [True, False])

@@ -7,12 +7,13 @@ import pytest
 from blixard.core.services.jobs.bulk_selection import BulkSelector
 from blixard.core.storage.database import Statement
 from blixard.core.storage.repositories.jobs import JobRepository
+from blixard.domain.dependency import Dependency
 from blixard.domain.job import NewJob
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.unique import Unique, UniquePolicy
 from blixard.errors import Conflict, UnsafeRun
 from blixard.protocol.bulk import NewCodeRequest
-from blixard.protocol.jobs import GraphRequest, JobFilter, SubmitRequest
+from blixard.protocol.jobs import GraphRequest, JobFilter, OpenBatchRequest, SubmitRequest
 from blixard.protocol.system import RemoveJobsRequest
 from tests.conformance.services.worker import NAMESPACE, failed, make_spec, submit
 from tests.support.bulk import run_bulk
@@ -20,6 +21,7 @@ from tests.support.bulk import run_bulk
 KEY = {"key": "k"}
 SCOPES = {"active": KEY, "pending": KEY | {"scope": "pending"}, "time": KEY | {"scope": "time", "seconds": 60}}
 OWN = KEY | {"from_job": "poll"}
+ENDED = {"states": ("failed", "cancelled")}
 RETRYING = make_spec(retry=RetryPolicy(retries=1, delay=0, jitter=0))
 
 
@@ -83,7 +85,7 @@ async def test_a_refused_pipeline_stays_unchanged(plane, worker):
 async def test_a_pipeline_cannot_take_one_key_twice(plane, worker):
     await fail(plane, worker, "a")
     await submit(plane, id="b", unique=KEY, after=[{"job": "a"}])
-    with pytest.raises(UnsafeRun, match="the retry of job b takes its unique key"):
+    with pytest.raises(UnsafeRun, match="job b cannot be retried: the retry of job a takes its unique key"):
         await retry(plane, "a", "pipeline")
 
 
@@ -120,6 +122,37 @@ async def test_a_filter_retries_the_newest_job_of_a_key(plane, worker, monkeypat
     assert "job new" in done.warnings[0]
     assert await list_states(plane) == {"old": "failed", "new": "pending", "plain": "pending"}
     assert (await run_bulk(plane, "retry", dry_run=True)).skipped_ids == {"old": "unique_key"}
+
+
+@pytest.mark.parametrize("page", [1, 1000])
+@pytest.mark.parametrize("through", [None, "job", "map"])
+async def test_a_filter_gives_the_key_to_the_job_that_a_newer_one_needs(plane, worker, monkeypatch, page, through):
+    monkeypatch.setattr("blixard.core.services.jobs.bulk.MAX_BATCH_JOBS", page)
+    await fail(plane, worker, "old")
+    needed = "old"
+    if through == "job":
+        (needed,) = await submit(plane, after=[{"job": "old"}])
+    elif through == "map":
+        opening = OpenBatchRequest(name="noop", identity="a" * 64, total=1)
+        needed = (await plane.batches.open_batch(NAMESPACE, opening)).id
+        jobs = [NewJob(after=(Dependency(job="old"),))]
+        request = SubmitRequest(spec=make_spec(), jobs=jobs, batch=needed, first_index=0)
+        await plane.submissions.submit(NAMESPACE, request)
+    await submit(plane, id="new", unique=KEY, after=[{"job": needed}])
+    await plane.maintenance.run_once()
+    done = await run_bulk(plane, "retry", ENDED)
+    states = await list_states(plane)
+    assert (states["old"], states["new"]) == ("pending", "cancelled")
+    assert (done.changed, done.skipped) == (len(states) - 1, {"unique_key": 1})
+
+
+@pytest.mark.parametrize("on", ["ended", "failed"])
+async def test_a_filter_retries_the_newer_job_if_its_dependency_is_met(plane, worker, on):
+    await fail(plane, worker, "old")
+    await submit(plane, id="new", unique=KEY, after=[{"job": "old", "on": on}])
+    await plane.commands.cancel_job(NAMESPACE, "new")
+    await run_bulk(plane, "retry", ENDED)
+    assert await list_states(plane) == {"old": "failed", "new": "pending"}
 
 
 async def test_a_filter_skips_a_job_whose_key_is_taken_meanwhile(plane, worker, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -11,9 +12,10 @@ from blixard.core.services.jobs.dependencies import check_keys
 from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.repositories.dependencies import PlacedJob
 from blixard.core.storage.repositories.placement import is_spec_pruned
-from blixard.core.storage.repositories.unique_keys import OwnKey
+from blixard.core.storage.repositories.unique_keys import OwnKey, RetriedKey
 from blixard.domain.dependency import Dependency, On
 from blixard.domain.job import NewJob
+from blixard.domain.rules.limits import MAX_PIPELINE_JOBS
 from blixard.domain.state_machine import JobState
 from blixard.domain.unique import Unique, UniquePolicy
 from blixard.errors import Conflict, ConstraintFailed, UnsafeRun
@@ -89,23 +91,34 @@ class UniqueKeys:
                 )
 
     async def find_refusals(self, namespace: str, ids: Sequence[str]) -> dict[str, UnsafeRun]:
-        """Return the error of each job whose retry cannot take its key. Of those with one free key, the newest can."""
-        newest: dict[str, str] = {}
+        """Return the error of each job whose retry cannot take its key. Of those with one free key, only one can."""
+        takers: dict[str, str] = {}
         refusals = {}
-        for wanted in await self._keys.find_retried(namespace, ids, self._clock.now()):
+        for wanted in await self._rank_retried(namespace, ids):
             subject = f"job {wanted.job_id} cannot be retried"
             if wanted.holder is not None:
                 reason = f"job {wanted.holder} holds its unique key {wanted.key!r} and is {wanted.holder_state}"
                 hint = f"wait until that job releases the key, or cancel it with `blixard cancel {wanted.holder}`"
                 if wanted.holder_state is JobState.COMPLETED:
                     hint = "wait until the period of that job's key is over, or submit the job with another key"
-            elif (other := newest.setdefault(wanted.key, wanted.job_id)) != wanted.job_id:
+            elif (other := takers.setdefault(wanted.key, wanted.job_id)) != wanted.job_id:
                 reason = f"the retry of job {other} takes its unique key {wanted.key!r}"
                 hint = "retry these jobs one at a time, by their ids"
             else:
                 continue
             refusals[wanted.job_id] = UnsafeRun(f"{subject}: {reason}", field="unique_key", hint=hint)
         return refusals
+
+    async def _rank_retried(self, namespace: str, ids: Sequence[str]) -> list[RetriedKey]:
+        """Return the keys that a retry of these jobs would take, with the job that gets each key first.
+
+        That is the newest, unless it needs another of them to run first: then neither would be reopened.
+        """
+        retried = await self._keys.find_retried(namespace, ids, self._clock.now())
+        counts = Counter(wanted.key for wanted in retried if wanted.holder is None)
+        rivals = [wanted.job_id for wanted in retried if counts[wanted.key] > 1]
+        excluded = await self._keys.find_excluded(namespace, rivals, MAX_PIPELINE_JOBS) if rivals else set()
+        return sorted(retried, key=lambda wanted: wanted.job_id in excluded)
 
 
 def _link_successor(job: NewJob, own: Mapping[str, OwnKey], now: int, *, may_return: bool) -> NewJob:

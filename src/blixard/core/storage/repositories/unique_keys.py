@@ -45,6 +45,11 @@ class UniqueKeyRepository(Repository):
         params: Params = {"namespace": namespace, "ids": encode(ids), "now": now}
         return msgspec.convert(await self._database.read(self._sql["find_retried_keys"], params), list[RetriedKey])
 
+    async def find_excluded(self, namespace: str, ids: Sequence[str], limit: int) -> set[str]:
+        """Return the jobs that need another outcome of one of these, and share its key. Visit up to ``limit`` jobs."""
+        params: Params = {"namespace": namespace, "ids": encode(ids), "limit": limit}
+        return {as_text(row[0]) for row in await self._database.read(self._sql["find_excluded_by_same_key"], params)}
+
     async def find_own(self, namespace: str, ids: Collection[str], now: int) -> dict[str, OwnKey]:
         """Return the keys that these jobs have while they run."""
         params: Params = {"namespace": namespace, "ids": encode(sorted(ids)), "now": now}

@@ -16,6 +16,24 @@ LEFT JOIN jobs AS h ON h.namespace = j.namespace AND h.unique_key = r.key AND (h
 WHERE +j.state IN ('failed', 'cancelled') AND (j.unique_until <= :now) IS NOT 1
 ORDER BY j.seq DESC;
 
+-- name: find_excluded_by_same_key
+-- The jobs that the outcome of one of the jobs :ids excludes, also through other jobs and maps, and that had the same key as that job.
+WITH RECURSIVE downstream (seq, key, is_excluded) AS (
+    SELECT j.seq, r.key, 0 {wanted} CROSS JOIN released_keys AS r ON r.job = j.seq
+    UNION
+    SELECT d.child, a.key, 1
+    FROM downstream AS a LEFT JOIN jobs AS p ON p.seq = a.seq LEFT JOIN awaited_batches AS w ON w.seq = -a.seq
+    CROSS JOIN dependencies AS d ON d.parent = a.seq
+    WHERE coalesce(p.state, w.state) IN ('failed', 'cancelled') AND d.condition NOT IN ('ended', coalesce(p.state, w.state))
+    UNION
+    SELECT -w.seq, a.key, 1
+    FROM downstream AS a CROSS JOIN jobs AS j ON j.seq = a.seq
+    CROSS JOIN awaited_batches AS w ON w.namespace = j.namespace AND w.batch = j.batch
+    LIMIT :limit
+)
+SELECT j.id FROM downstream AS a CROSS JOIN released_keys AS r ON r.job = a.seq CROSS JOIN jobs AS j ON j.seq = a.seq
+WHERE a.is_excluded AND r.key = a.key;
+
 -- name: free_retried_keys
 -- Before the jobs :ids are retried: the keys that they had are free again if the holder's time is over.
 UPDATE jobs SET unique_key = NULL WHERE seq IN (

@@ -15,6 +15,7 @@ def test_cargo_test_passes():
     output = run_cargo_test()
     assert re.search(r"^test codec::.* ok$", output, re.MULTILINE)
     assert "Running tests/log.rs" in output
+    assert "Running tests/messages.rs" in output
 
 
 def test_the_version_names_the_revision():

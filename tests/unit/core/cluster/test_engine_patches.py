@@ -17,7 +17,7 @@ NATIVE = ROOT / "native/hiqlite"
 STORE = ROOT / "src/blixard/core/storage/hiqlite"
 PATCHES = {path.stem.rpartition("-")[0]: path for path in sorted(NATIVE.glob("patches/*.patch"))}
 REVISION = 4
-SOURCES_DIGEST = "083e9daac7ffe9b9"
+SOURCES_DIGEST = "a9d856ce9e01bd09"
 TOY_PATCH = "Why.\n--- a/lib.rs\n+++ b/lib.rs\n@@ -1,2 +1,2 @@\n first\n-broken\n+fixed\n"
 
 

@@ -58,6 +58,16 @@ def peers() -> Path:
     )
 
 
+def python_3_14(requirements: Path) -> Path:
+    """Return an environment without Blixard, for libraries that have no build for its Python."""
+
+    def create(venv: Path) -> None:
+        output(ROOT / "scripts/uv", "venv", "--quiet", "--no-project", "--python", "3.14", venv)
+        pip_install(venv, "--requirement", requirements)
+
+    return create_once("venv-bench-3.14", requirements.read_text(), create)
+
+
 def postgres() -> Path:
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
     return debian[-1] if debian else _find_server("postgres", "postgresql=15").resolve()

@@ -14,16 +14,19 @@ DOWNLOAD = (
 )
 POOL, BLIXARD = "`ProcessPoolExecutor`", '`warm="keep"`'
 TEXTS_PER_JOB = 200
+PROGRAMS = environments.ROOT / "benches/programs"
 
 
 def measure_inference(bench: Bench) -> str:
-    venv = environments.checkout(environments.ROOT / "benches/programs/embed-requirements.txt")
+    venv = environments.checkout(PROGRAMS / "download-requirements.txt")
+    pythons = {"blixard": venv, "pool": environments.python_3_14(PROGRAMS / "embed-requirements.txt")}
     model = bench.run([venv / "bin/python", "-c", DOWNLOAD], timeout=10 * TIMEOUT)[0].strip()
     jobs = bench.size(100, 6)
     checksums: list[list[float]] = []
 
     def run(runner: str, env: dict[str, str]) -> Figures:
-        command: Command = [venv / "bin/python", bench.directory / "programs/embed.py", runner, model, str(jobs)]
+        program = bench.directory / "programs/embed.py"
+        command: Command = [pythons[runner] / "bin/python", program, runner, model, str(jobs)]
         output, figures = bench.run(command, env, timeout=10 * TIMEOUT, cwd=bench.new_directory())
         report = json.loads(output)
         checksums.append(report.pop("checksums"))
@@ -34,7 +37,8 @@ def measure_inference(bench: Bench) -> str:
         with bench.serve(venv, "--no-worker") as server:
             env = {"BLIXARD_SERVER__URL": server.url, "BLIXARD_STORAGE__DATA_DIR": str(bench.new_directory())}
             with bench.start([venv / "bin/blixard", "worker"], env):
-                bench.run([venv / "bin/blixard", "run", "--", "true"], env)
+                image = ("--python", "3.14", "--requirements", PROGRAMS / "embed-requirements.txt")
+                bench.run([venv / "bin/blixard", "run", *image, "--", "true"], env)  # Installing is not measured.
                 return run("blixard", env)
 
     results = bench.measure({POOL: lambda: run("pool", {}), BLIXARD: run_on_new_worker}, turns=1, seconds=400)

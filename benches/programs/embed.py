@@ -9,15 +9,16 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import numpy as np
-import onnxruntime
-from tokenizers import Tokenizer
 
 WORDS = ("the", "queue", "runs", "every", "job", "in", "a", "sandbox", "and", "stores", "its", "result", "on", "disk")
 WEIGHTS = "model/onnx/model.onnx"
 
 
 @functools.cache
-def load_model() -> tuple[Tokenizer, onnxruntime.InferenceSession, str]:
+def load_model() -> tuple:
+    import onnxruntime
+    from tokenizers import Tokenizer
+
     tokenizer = Tokenizer.from_file("model/tokenizer.json")
     tokenizer.enable_padding()
     options = onnxruntime.SessionOptions()
@@ -48,7 +49,8 @@ def main(runner: str, model: str, jobs: int) -> None:
     else:
         import blixard
 
-        with blixard.Executor(warm="keep", input={"model": model}) as executor:
+        image = blixard.Image(python="3.14", requirements=[Path(__file__).with_name("embed-requirements.txt")])
+        with blixard.Executor(warm="keep", image=image, input={"model": model}) as executor:
             reports = list(executor.map(embed, range(jobs), chunks))
     loads, files, checksums = zip(*reports, strict=True)
     print(json.dumps({"loads": len(set(loads)), "copies": len(set(files)), "checksums": checksums}))

@@ -1,6 +1,7 @@
 """Embed the lines of a file with MiniLM. The model is sent to each worker once, and loaded once per slot.
 
-pip install huggingface-hub numpy onnxruntime tokenizers
+pip install huggingface-hub numpy
+uv python install 3.14
 python embed.py texts.txt vectors.npy
 """
 
@@ -9,17 +10,20 @@ import sys
 from pathlib import Path
 
 import numpy as np
-import onnxruntime
-import tokenizers
 
 import blixard
 
 app = blixard.App("embeddings")
 TEXTS_PER_JOB = 200
+# ONNX Runtime has no build for Python 3.15.
+IMAGE = blixard.Image(python="3.14", packages=["numpy", "onnxruntime", "tokenizers"])
 
 
 @functools.cache
 def load_model() -> tuple:
+    import onnxruntime
+    import tokenizers
+
     tokenizer = tokenizers.Tokenizer.from_file("model/tokenizer.json")
     if tokenizers.__version__.startswith("0."):
         tokenizer.enable_padding()
@@ -31,7 +35,7 @@ def load_model() -> tuple:
     return tokenizer, onnxruntime.InferenceSession("model/onnx/model.onnx", options)
 
 
-@app.job(warm="keep")
+@app.job(warm="keep", image=IMAGE)
 def embed(texts: list[str]) -> list[list[float]]:
     tokenizer, session = load_model()
     encoded = tokenizer.encode_batch(texts)

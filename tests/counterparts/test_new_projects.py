@@ -112,9 +112,7 @@ def test_embeddings(new_project):
         name: value for name, value in os.environ.items() if re.match(r"(?i)HF_HUB_|SSL_|\w+_PROXY", name)
     }
     site.environment["HF_HUB_DISABLE_TELEMETRY"] = "1"
-    image_python = shutil.which("python3.14")
-    assert image_python, "the example needs `uv python install 3.14`"
-    site.environment["PATH"] += f":{os.path.dirname(image_python)}"
+    site.environment["PATH"] += f":{os.environ['PATH']}"  # Its image needs an installed Python 3.14.
     (site.project / "texts.txt").write_text("A cat sleeps.\nThe kitten is taking a long nap.\nTaxes are due.\n")
     site.run("python", "embed.py", "texts.txt", "vectors.npy")
     cat, kitten, taxes = np.load(site.project / "vectors.npy")

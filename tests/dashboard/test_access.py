@@ -202,13 +202,15 @@ async def test_wrong_tokens_are_refused_after_some(api: Api) -> None:
     assert [await try_one() for _ in range(MAX_FAILURES + 1)] == [401] * MAX_FAILURES + [429]
 
 
-@pytest.mark.parametrize(
-    "wanted", ["//elsewhere.example", "https://elsewhere.example", "/\\elsewhere.example", "../../x"]
-)
-async def test_a_login_leads_nowhere_else(api: Api, wanted: str) -> None:
+async def test_a_login_leads_to_the_requested_page_and_nowhere_else(api: Api) -> None:
     secret = (await api.token("read"))["Authorization"].partition(" ")[2]
-    answer = await api.tcp.post(UI + "login", data={"token": secret, "wanted": wanted}, headers=OURS)
-    assert answer.headers["location"] == f"./{find_key(answer)}"
+    pages = ["jobs/sch_1.2027-01-09T21:09:55Z", "jobs/a..b:/log?at=1:2", "limits/a%2F..%2Fb", "?a=/../b:", "jobs?a=:"]
+    other_sites = [start + "elsewhere.example" for start in ("//", "https://", "https:", "/\\", " //", "'//")]
+    outside = ["../../x", "jobs/../../x", "jobs/%2e%2E/.%2e/x", "jobs/a\\..\\..\\..\\x"]
+    for wanted in (*pages, *other_sites, *outside):
+        api.tcp.cookies.clear()
+        answer = await api.tcp.post(UI + "login", data={"token": secret, "wanted": wanted}, headers=OURS)
+        assert answer.headers["location"] == f"./{find_key(answer)}{wanted if wanted in pages else ''}"
 
 
 async def test_a_link_on_another_site_leads_in_although_the_browser_keeps_the_cookie_back(api: Api) -> None:

@@ -75,6 +75,12 @@ async def test_the_way_to_the_provider_and_back_opens_the_wanted_page(api: Api, 
     assert (await api.tcp.get(UI + "jobs")).status_code == 401
 
 
+async def test_a_sign_in_opens_a_job_with_colons_in_its_id(api: Api, provider: RunningProvider) -> None:
+    path = "@data/jobs/sch_1.2027-01-09T21:09:55Z"
+    page = await api.tcp.get(provider.send_back(await _go_to_provider(api, path), "ada"), headers=FROM_THERE)
+    assert f'content="0; url={find_key(page)}{path}"' in page.text
+
+
 async def test_an_answer_counts_in_the_browser_that_asked(api: Api, provider: RunningProvider) -> None:
     back = provider.send_back(await _go_to_provider(api), "ada")
     mine = dict(api.tcp.cookies)

@@ -8,10 +8,11 @@ from __future__ import annotations
 import base64
 import binascii
 import datetime as dt
+import re
 import shlex
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
-from urllib.parse import parse_qsl, quote, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import msgspec
 
@@ -45,6 +46,8 @@ FLASH_COOKIE = "blixard_said"
 """Name of the flash cookie, which carries the result of an action to the next page."""
 _FAILED = "\0"
 """Starts the flash message of a failure."""
+_PAGE_PATH = re.compile(r"([\w@][\w.-]*(/[^\\ ]*)?)?")
+"""The first segment is a plain word, so that a browser finds no scheme or host. Later ones hold IDs and names."""
 HTML = "text/html; charset=utf-8"
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
@@ -278,11 +281,12 @@ class PageRequest:
 
 def is_safe_redirect(wanted: str) -> bool:
     """Return whether a redirect target is a page under ``/ui/``. This prevents open redirects."""
+    path = re.split("[?#]", wanted)[0]
     return (
         wanted.isascii()
         and wanted.isprintable()
-        and not wanted.startswith((".", "/", "\\"))
-        and ":" not in wanted.split("?", maxsplit=1)[0]
+        and _PAGE_PATH.fullmatch(path) is not None
+        and ".." not in map(unquote, path.split("/"))
     )
 
 

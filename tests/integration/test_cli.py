@@ -152,7 +152,7 @@ def test_a_run_whose_data_directory_is_deleted_promises_nothing_of_its_job(termi
     assert "was deleted or replaced" in done.err
 
 
-def test_ctrl_c_ends_a_map_at_once_and_names_what_it_gives_back(terminal: Terminal) -> None:
+def test_ctrl_c_ends_a_map_at_once_and_names_one_way_to_resume(terminal: Terminal) -> None:
     terminal.environment["BLIXARD_SERVER__SHUTDOWN_GRACE"] = "1h"
     terminal.write("sleeper.py", "import time\ndef sleep(path):\n    open(path, 'w').close()\n    time.sleep(600)\n")
     begun = terminal.directory / "begun"
@@ -164,7 +164,8 @@ def test_ctrl_c_ends_a_map_at_once_and_names_what_it_gives_back(terminal: Termin
     assert done.code == -signal.SIGINT
     (job,) = terminal.jobs()
     assert job["state"] == "pending"
-    assert f"interrupted and requeued: {job['batch']}; run `blixard wait {job['batch']}` to resume" in done.err
+    assert "run the same command with --resume" in done.err
+    assert "blixard wait" not in done.err
 
 
 def test_submit_returns_an_id_and_the_job_stays_to_be_looked_at(terminal: Terminal) -> None:

@@ -238,6 +238,7 @@ async def _map(client: AsyncClient, invocation: Invocation, request: MapRequest)
             if working.done():
                 return working.result()
             _report_interrupted(view, is_served=invocation.is_served, mode=request.mode)
+            invocation.prints_client_notes = False  # It would suggest `blixard wait`, which submits no further inputs.
             return INTERRUPTED
         finally:
             working.cancel()

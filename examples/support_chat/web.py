@@ -42,7 +42,7 @@ async def answer(job_id: str) -> AsyncIterator[ServerSentEvent]:
         async for token in support.handle(job_id).stream_async(on_restart=sent.clear):
             yield ServerSentEvent(data=[len(sent), token])
             sent.append(token)
-    except (blixard.JobError, blixard.WorkerLost, blixard.JobNotFound):
+    except (blixard.JobError, blixard.WorkerLost, blixard.JobNotFound, blixard.InvalidRequest):
         error = "The chat has failed"
     yield ServerSentEvent(event="end", data=[len(sent), error])
 

@@ -1,11 +1,14 @@
 """What the commands that work directly on a data directory print."""
 
 import contextlib
+from types import SimpleNamespace
 
 import apsw
 import pytest
 
+from blixard.cli.commands.system import restore
 from blixard.core.cluster.store_lookup import find_store_id
+from blixard.core.storage.recovery.backup import read_manifest
 from blixard.core.storage.recovery.origin import put_fact
 from tests.migrated_store import prepare_data_dir
 
@@ -45,6 +48,13 @@ def test_restore_omits_steps_that_do_not_apply(shell, data_dir, here):
     assert f"change it to {find_store_id(here / 'new')}" in steps
     unneeded = ("secret.key", "_retention", "blob_url", "token", "resume", "takeover")
     assert [word for word in unneeded if word in steps] == []
+
+
+def test_restore_prints_an_age_below_a_second(shell, data_dir, here, monkeypatch):
+    shell.run("backup", "saved")
+    now = read_manifest(here / "saved").made_at / 1e6 + 0.4
+    monkeypatch.setattr(restore, "time", SimpleNamespace(time=lambda: now))
+    assert "the backup is 400 ms old" in shell.run("--data-dir", "new", "restore", "saved").err
 
 
 def test_restore_prints_the_remaining_steps(shell, data_dir, here, monkeypatch, unused_tcp_port):

@@ -27,7 +27,7 @@ def record_own_caller() -> Token[int | None]:
 
 def identify_caller() -> int:
     """Return an identifier of the current task, or else of the current thread."""
-    task = _get_task()
+    task = get_task()
     return threading.get_ident() if task is None else id(task)
 
 
@@ -38,29 +38,29 @@ async def await_as_own(work: Coroutine[Any, Any, R]) -> R:
 
 def is_own_task() -> bool:
     """Return whether the current task is the one in which Blixard awaits the job's function."""
-    return (task := _get_task()) is not None and OWN_CALLER.get() == id(task)
+    return (task := get_task()) is not None and OWN_CALLER.get() == id(task)
 
 
 def is_own_caller() -> bool:
     """Return whether the current call is the job's own, or comes from the task of its own ``asyncio.run``."""
-    if (task := _get_task()) is not None and not _blocks_its_thread(task):
+    if (task := get_task()) is not None and not _blocks_its_thread(task):
         return OWN_CALLER.get() == id(task)
     return OWN_CALLER.get() in {threading.get_ident(), id(task)}
 
 
 def find_lasting_caller() -> object:
     """Return a key for the job's own caller or the current task. Another thread may serve a pool, and gets None."""
-    return OWN_CALLER if is_own_caller() else _get_task()
+    return OWN_CALLER if is_own_caller() else get_task()
 
 
 def is_only_caller() -> bool:
     """Return whether the job's own task calls, and no other task or thread exists. Daemons belong to libraries."""
-    has_other_task = _get_task() is not None and len(sys.modules["asyncio"].all_tasks()) > 1
+    has_other_task = get_task() is not None and len(sys.modules["asyncio"].all_tasks()) > 1
     threads = [thread for thread in threading.enumerate() if not thread.daemon or thread is threading.current_thread()]
     return is_own_caller() and not has_other_task and len(threads) == 1
 
 
-def _get_task() -> asyncio.Task[Any] | None:
+def get_task() -> asyncio.Task[Any] | None:
     module = sys.modules.get("asyncio")  # Importing it would slow down synchronous jobs.
     is_running = module is not None and module._get_running_loop() is not None  # noqa: SLF001 -- exported
     return module.current_task() if module is not None and is_running else None
@@ -110,7 +110,7 @@ class Callers:
         """For the code that has run concurrently, whether its calls' names and plain arguments have always differed."""
 
     def start(self, code: Hashable, closure: int) -> Call:
-        task = _get_task()
+        task = get_task()
         caller = task or threading.current_thread()
         if caller not in self._known:
             for each in (caller, *(() if task is None else sys.modules["asyncio"].all_tasks())):
@@ -141,4 +141,4 @@ class Callers:
         if call.code in self._is_told_apart:
             return not self._is_told_apart[call.code]
         # The job's own task and one more, as under ``asyncio.wait_for``, leave nobody to tie with.
-        return _get_task() is None or len(sys.modules["asyncio"].all_tasks()) > 2
+        return get_task() is None or len(sys.modules["asyncio"].all_tasks()) > 2

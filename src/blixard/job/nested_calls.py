@@ -3,6 +3,7 @@
 A replay skips a stored step's function, and so would leave their records unused. Such a step therefore stores a
 *summary* before its outcome: one more record, whose result lists their positions and the children's numbers.
 A summary takes its position only then, so an unfinished step has the same history as in release 0.6.
+A task or thread that outlives the step stores another summary before each of its calls.
 """
 
 from __future__ import annotations
@@ -126,9 +127,12 @@ class NestedCalls:
         await self.skip_earlier(ask)
         if not self.is_empty:
             position = self._records.allocate()
-            data = msgspec.json.encode(_Summary(sorted(self._positions), sorted(self._children)))
+            summary = _Summary(sorted(self._positions), sorted(self._children))
+            data = msgspec.json.encode(summary)
             if has_failed:
                 await self._records.store_note(position, self._name, data, ask)
             else:
                 record = StepRecord(position, StepKind.STEP, self._name, SUMMARY_DIGEST)
                 await self._records.store_result(record, started_at, data, ask)
+            self._positions.difference_update(summary.positions)
+            self._children.difference_update(summary.children)

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar  # Pools run arbitrary functions.
 
+from blixard.job.unwinding import call_as_delegate, is_unwinding
+
 T = TypeVar("T")
 _VARIABLES: list[ContextVar[Any]] = []
 
@@ -23,7 +25,10 @@ def share_with_pools(*variables: ContextVar[Any]) -> None:
 
 
 def watch_pools(running_step: ContextVar[Any]) -> None:
-    """Pass the shared variables on to all thread pools, wherever ``running_step`` is not None."""
+    """Pass the shared variables on to all thread pools, wherever ``running_step`` is not None.
+
+    The work of an unwinding caller counts as unwinding too.
+    """
     if "concurrent.futures" in sys.modules:  # Importing it would slow down synchronous jobs.
         _wrap_submit(running_step)
 
@@ -36,7 +41,11 @@ def _wrap_submit(running_step: ContextVar[Any]) -> None:
 
     @functools.wraps(original)
     def submit(pool: ThreadPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if running_step.get() is not None and not _has_interpreters(pool):
+        if _has_interpreters(pool):
+            return original(pool, function, *args, **kwargs)
+        if is_unwinding():
+            function = functools.partial(call_as_delegate, function)
+        if running_step.get() is not None:
             values = {variable: value for variable, value in copy_context().items() if variable in _VARIABLES}
             function = functools.partial(_call_with, values, function)
         return original(pool, function, *args, **kwargs)

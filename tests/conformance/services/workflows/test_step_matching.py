@@ -304,6 +304,48 @@ async def test_a_thread_pool_beside_a_step_makes_its_own_calls(rig):
         assert (value_of(await replay(rig, body)), calls) == (0, [0])
 
 
+@any_job
+@pytest.mark.parametrize("form", ["task", "pool"])
+async def test_a_call_that_outlives_its_step_gives_no_other_call_its_result(rig, workflow, form):
+    def count():
+        return echo(len(calls))
+
+    async def body():
+        ended, late, step = threading.Event(), [], job().step
+
+        async def call_in_task():
+            await asyncio.to_thread(ended.wait)
+            step("count", count)
+
+        async def start():
+            in_pool = functools.partial(pool.submit, lambda: [ended.wait(), step("count", count)])
+            late.append(asyncio.create_task(call_in_task()) if form == "task" else asyncio.wrap_future(in_pool()))
+
+        async def join():
+            ended.set()
+            await asyncio.gather(*late)
+
+        await job().step_async("start", start)
+        await job().step_async("join", join)
+        job().sleep(1)
+        return job().step("count", count)
+
+    with ThreadPoolExecutor(1) as pool:
+        assert value_of(await replay(rig, body, workflow=workflow)) == 1
+
+
+@any_job
+@pytest.mark.parametrize("has_options", [False, True])
+async def test_an_asynchronous_step_stores_the_result_of_a_plain_function(rig, workflow, has_options):
+    async def body():
+        steps = job().step_options(retries=1) if has_options else job()
+        receipt = await steps.step_async("charge", echo, "receipt")
+        job().sleep(1)
+        return receipt
+
+    assert (value_of(await replay(rig, body, workflow=workflow)), calls) == ("receipt", ["receipt"])
+
+
 # Runs that began before 0.10
 
 
@@ -488,5 +530,124 @@ async def test_other_tasks_continue_after_a_suspension(rig):
         await asyncio.wait([approval])
         await job().step_async("request", fetch, "request")
         await approval
+
+    assert ((await rig.run(body, workflow=False)).error, calls) == (None, ["request"])
+
+
+async def work():
+    job().sleep(1)
+    job().step("work", echo, "work")
+
+
+async def unlock():
+    await job().step_async("unlock", fetch, "unlock")
+
+
+async def run_in_group(*coroutines):
+    async with asyncio.TaskGroup() as group:
+        for coroutine in coroutines:
+            group.create_task(coroutine)
+
+
+async def unlock_after_error():
+    try:
+        int("")
+    except ValueError:
+        await unlock()
+
+
+def unlock_in_thread():
+    job().step("unlock", echo, "unlock")
+
+
+async def unlock_in_pool():
+    with ThreadPoolExecutor(1) as pool:
+        list(pool.map(job().step, ["unlock"], [echo], ["unlock"]))
+
+
+CLEANUPS = {
+    "direct": unlock,
+    "handler": unlock_after_error,
+    "shield": lambda: asyncio.shield(unlock()),
+    "thread of a task": lambda: asyncio.gather(asyncio.to_thread(unlock_in_thread)),
+    "pool": unlock_in_pool,
+}
+
+
+@pytest.mark.parametrize(("run", "cleanup"), [(asyncio.gather, "direct"), *((run_in_group, name) for name in CLEANUPS)])
+async def test_a_finally_block_follows_the_wait_of_an_awaited_task(rig, run, cleanup):
+    async def body():
+        try:
+            await run(work())
+        finally:
+            await CLEANUPS[cleanup]()
+
+    value_of(await replay(rig, body))
+    assert calls == ["work", "unlock"]
+
+
+@pytest.mark.parametrize(("run", "cleanup"), [(asyncio.gather, "direct"), (run_in_group, "shield")])
+async def test_a_finally_block_of_a_cancelled_sibling_follows_the_wait(rig, run, cleanup):
+    async def main():
+        worked = asyncio.Event()
+
+        async def hold_lock():
+            try:
+                await worked.wait()
+            finally:
+                await CLEANUPS[cleanup]()
+
+        async def use_lock():
+            await work()
+            worked.set()
+
+        await run(hold_lock(), use_lock())
+
+    value_of(await replay(rig, lambda: asyncio.run(main())))
+    assert calls == ["work", "unlock"]
+
+
+async def test_a_finally_block_of_a_generator_follows_the_wait(rig):
+    def hold_lock():
+        try:
+            yield
+        finally:
+            unlock_in_thread()
+
+    async def body():
+        with contextlib.closing(hold_lock()) as lock:
+            for _ in lock:
+                await asyncio.gather(work())
+
+    value_of(await replay(rig, body))
+    assert calls == ["work", "unlock"]
+
+
+async def test_a_timeout_beside_a_waiting_task_is_no_suspension(rig):
+    async def body():
+        approval = asyncio.create_task(job().wait_for_any_async("approval"))
+        await asyncio.wait([approval])
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    await unlock()
+        await asyncio.gather(job().step_async("request", fetch, "request"))
+        await approval
+
+    assert ((await rig.run(body, workflow=False)).error, calls) == (None, ["unlock", "request"])
+
+
+async def test_an_earlier_task_continues_while_the_jobs_own_is_suspended(rig):
+    async def request():
+        await asyncio.gather(job().step_async("request", fetch, "request"))
+
+    async def body():
+        task = asyncio.create_task(request())
+        try:
+            job().wait_for("approval")
+        finally:
+            await task
 
     assert ((await rig.run(body, workflow=False)).error, calls) == (None, ["request"])

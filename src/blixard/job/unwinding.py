@@ -65,5 +65,4 @@ def _wrap_create_task() -> None:
             _DELEGATES.add(task)
         return task
 
-    # A task factory would need the loop, which a suspension in a thread does not know.
-    BaseEventLoop.create_task = create_task  # type: ignore[method-assign]
+    BaseEventLoop.create_task = create_task  # type: ignore[method-assign]  # a task factory needs the loop

@@ -23,7 +23,7 @@ SELECT namespace, printf('reminder_%09d_%d', n, seq), spec_id, class_id, state, 
 FROM rounds CROSS JOIN jobs WHERE seq > :first AND seq <= :first + :kinds;
 UPDATE history_place SET place = (SELECT max(seq) FROM events)
 """
-MAKE_DUE = "UPDATE jobs INDEXED BY jobs_waiting SET run_at = :now WHERE state = 'pending' AND is_ready = 0"
+MAKE_DUE = "UPDATE jobs INDEXED BY jobs_waiting_by_class SET run_at = :now WHERE state = 'pending' AND is_ready = 0"
 
 
 def connect(directory: str) -> apsw.Connection:

@@ -28,6 +28,7 @@ from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.protocol.events import EventFilter
 from blixard.protocol.history import HistoryRange
 from blixard.protocol.schedules import PutScheduleRequest
+from blixard.protocol.tokens import CreateTokenRequest
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.receiver import Receiver
@@ -186,6 +187,14 @@ async def test_a_worker_may_have_newer_files_than_a_restored_checkpoint(stores, 
     await SandboxRows(original).add(row)
     restored = await stores.restore(original)
     assert [(await SandboxRows(plane).get("box_1")).is_dirty for plane in (original, restored)] == [False, True]
+
+
+async def test_a_restore_brings_no_login_back(stores, original):
+    created = await original.tokens.create(NAMESPACE, CreateTokenRequest(name="viewer", scopes=("read",)))
+    session = await original.tokens.begin_session(created.token.id, DAY)
+    restored = await stores.restore(original)
+    assert [await plane.tokens.has_session(session) for plane in (original, restored)] == [True, False]
+    assert (await restored.tokens.authenticate(created.secret)).token_id == created.token.id
 
 
 async def test_a_hold_stops_claims_until_another_process_resumes(stores, original):

@@ -35,6 +35,8 @@ UPDATE jobs SET state = 'in_progress', started_at = updated_at WHERE state = 'cl
 _UNFINISHED = f"state NOT IN ('completed', 'failed', 'cancelled') AND namespace <> '{RUNS_NAMESPACE}'"
 _ACTIVE = {"jobs": _UNFINISHED, "schedules": "next_at IS NOT NULL", "webhooks": "state = 'active'"}
 """The rows that act by themselves, and may already have done so in the original."""
+_END_LOGINS = "DELETE FROM tokens WHERE namespace = ''"
+"""A login may have ended since, and no command lists or revokes one. Only logins have no namespace."""
 _VALID_TOKENS = """
 SELECT namespace, id, name FROM tokens WHERE revoked_at IS NULL AND coalesce(expires_at > :now, true) ORDER BY 1, 3
 """
@@ -67,13 +69,14 @@ class Repeats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def prepare_copy(connection: apsw.Connection, *, always_pauses: bool = False) -> None:
-    """Pause the store if it has work that could repeat, pin its sandboxes, and disown its original's later history."""
+    """Pause the store if it has work that could repeat, pin sandboxes, end logins, and disown its later history."""
     if always_pauses or any(_count(connection, table, condition) for table, condition in _ACTIVE.items()):
         if not _knows_holds(connection):  # Its own release would ignore the hold, but refuses a newer schema.
             migrations = load_migrations(Path(__file__).parents[1] / "migrations")
             migrate(connection, migrations, applied_at=time.time_ns() // 1_000)
         put_fact(connection, HOLD, True)
     pin_sandboxes(connection)
+    connection.execute(_END_LOGINS)
     disown_later_history(connection)
     connection.execute("DELETE FROM store_facts WHERE name = ?", (DATABASE_FILE,))  # Opening must not repeat this.
 

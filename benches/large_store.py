@@ -117,7 +117,7 @@ class LargeStore:
         """The API counts a job as due from its time on, whether or not a worker can claim it yet."""
         with contextlib.closing(apsw.Connection(str(self._directory / "blixard.db"), apsw.SQLITE_OPEN_READONLY)) as db:
             return not db.execute(
-                "SELECT 1 FROM jobs INDEXED BY jobs_waiting WHERE state = 'pending' AND is_ready = 0 LIMIT 1"
+                "SELECT 1 FROM jobs INDEXED BY jobs_waiting_by_class WHERE state = 'pending' AND is_ready = 0 LIMIT 1"
             ).get
 
     def _time_command(self, *arguments: object, retention: str = DEFAULT_RETENTION) -> tuple[str, Figures]:

@@ -34,6 +34,8 @@ class LinkResponse(Response):
         exchange = get_exchange(scope)
         assert exchange.connection is not None
         reader, writer = exchange.connection.detach()
+        if writer.is_closing():  # The worker has left while its request was checked.
+            return
         try:
             writer.write(_HEAD)
             with exchange.waits.cancel_on_shutdown():

@@ -9,12 +9,15 @@ import ssl
 import pytest
 import uvloop
 
+from blixard.protocol.workers import LINK_PROTOCOL
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
 from blixard.server.api.http.bodies import read_body
 from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.listeners import HttpListener, bind_tcp
 from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.http.response import Response
+from blixard.server.api.links import LinkResponse
+from blixard.server.api.operation import get_exchange
 from tests.support.certificates import make_certificate
 from tests.waiting import PATIENCE, until_async
 
@@ -62,6 +65,32 @@ async def test_shutdown_interrupts_a_stuck_request(monkeypatch):
     writer.close()
     assert response.startswith(b"HTTP/1.1 504")
     assert b"outcome_unknown" in response
+
+
+async def test_a_link_is_not_served_after_its_worker_has_left():
+    handled, links = asyncio.Event(), []
+
+    async def serve_link(reader, writer):
+        links.append(writer)
+
+    async def accept_late(scope, _receive):
+        get_exchange(scope).connection.transport.abort()
+        return LinkResponse(scope, serve_link)
+
+    async def serve(scope, receive, send):
+        await middleware(scope, receive, send)
+        handled.set()
+
+    middleware = ServerMiddleware(accept_late, trusted=False)
+    listener = HttpListener(serve, bound := bind_tcp("127.0.0.1", 0))
+    await listener.start()
+    _, writer = await asyncio.open_connection(*bound.getsockname())
+    writer.write(f"GET /a HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: {LINK_PROTOCOL}\r\n\r\n".encode())
+    await asyncio.wait_for(handled.wait(), PATIENCE)
+    writer.close()
+    await middleware.waits.stop()
+    await listener.stop()
+    assert links == []
 
 
 async def echo(scope, receive, send):

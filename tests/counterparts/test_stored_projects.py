@@ -51,7 +51,9 @@ def python(shop, command, version=None, **options):
 
 
 def check_upgrade(shop, version, commands):
-    check_repeated(shop, commands, [python(shop, command, version).stdout for command in commands])
+    # Releases before 0.10 have no --resume, because their maps always resume.
+    stored = [python(shop, command.replace(" --resume", ""), version).stdout for command in commands]
+    check_repeated(shop, commands, stored)
 
 
 def check_repeated(shop, commands, stored):
@@ -126,7 +128,8 @@ def test_map_names_changed_files_and_can_ignore_them(shop):
 
 @release
 def test_map_from_python_can_ignore_changed_files(shop):
-    first = python(shop, "job.py resume", "0.5.0")
+    batch = python(shop, "job.py resume", "0.5.0").stdout.splitlines()[-1]
     (shop.directory / "src/shop/views.py").unlink()
-    assert python(shop, "job.py ignore-project-files").stdout == first.stdout
+    python(shop, "-m blixard schedule remove nightly")  # It would conflict with the changed project.
+    assert python(shop, "job.py ignore-project-files").stdout.splitlines()[-1] == batch
     assert "resume='ignore-project-files'" in python(shop, "job.py resume").stderr

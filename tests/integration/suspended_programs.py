@@ -1,4 +1,7 @@
-"""Programs that an earlier release suspends and this one finishes. Run with ``start``, then with the printed ids."""
+"""Programs that an earlier release suspends and this one finishes.
+
+Run with ``start``, then with that release's version and the printed ids.
+"""
 
 import datetime as dt
 import sys
@@ -87,28 +90,30 @@ def continues(is_second=False):
     return number if is_second else after_upgrade(job()).continue_as_new(is_second=True)
 
 
-EXPECTED = [
-    (iso_string, 2026),
-    (changing_arguments, "StepChanged"),
-    (changing_object, [1, 1, 1]),
-    (mutated_object, [0, 1, 2, 3]),
-    (own_keywords, {"retries": 1, "returns": 2}),
-    (signals, [1, "cash", 2]),
-    (invoice, "invoice"),
-    (continues, 2),
-]
+EXPECTED = {
+    iso_string: 2026,
+    changing_arguments: "StepChanged",
+    changing_object: [1, 1, 1],
+    mutated_object: [0, 1, 2, 3],
+    own_keywords: {"retries": 1, "returns": 2},
+    signals: [1, "cash", 2],
+    invoice: "invoice",
+    continues: 2,
+}
 
 if __name__ == "__main__" and sys.argv[1] == "start":
-    for function, _ in EXPECTED:
+    for function in EXPECTED:
         run = function.submit()
         run.signal("number", 1)
         run.signal("number", 2)
         print(run.id)
 elif __name__ == "__main__":
-    for (function, expected), run in zip(EXPECTED, map(app.handle, sys.argv[1:]), strict=True):
+    if sys.argv[1] == "0.3.0":  # It stored no digests of arguments, so its steps match by name and order.
+        EXPECTED[changing_arguments] = [1, 1, 1]
+    for (function, expected), run in zip(EXPECTED.items(), map(app.handle, sys.argv[2:]), strict=True):
         run.signal("go")
         try:
             outcome = run.result(timeout=60)
         except blixard.JobFailed as error:
             outcome = error.error_type
-        assert outcome == expected, function
+        assert outcome == expected, (function, outcome)

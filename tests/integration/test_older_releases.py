@@ -34,7 +34,7 @@ def test_suspended_runs_survive_an_upgrade(site):
     site.serve("new")
     assert store_id in (None, site.get("cluster")["store_id"])
     site.work("new")
-    site.run("new", "python", "suspended_programs.py", *jobs)
+    site.run("new", "python", "suspended_programs.py", site.old_version, *jobs)
 
 
 @pytest.mark.parametrize("version", ["0.3.0"])

@@ -27,6 +27,7 @@ class RemovalPlan(msgspec.Struct, frozen=True):
 
 class RemovalService:
     def __init__(self, core: Core) -> None:
+        self._jobs = core.repositories.jobs
         self._maintenance = core.repositories.maintenance
         self._tree = core.repositories.tree
         self._logs = core.logs
@@ -52,10 +53,14 @@ class RemovalService:
             )
         if not request.dry_run:
             await self._disk.release_ballast()
-        removed = await self._maintenance.delete_named(namespace, ids, dry_run=request.dry_run)
-        if not request.dry_run:
-            await delete_logs(self._logs, removed)
-        return RemoveJobsReply(removed=[job_id for _, job_id, _ in removed])
+        removed: list[str] = []
+        # Deleted data is overwritten through the WAL, so a single commit might not fit on a full disk.
+        for part in await self._jobs.divide(namespace, ids):
+            rows = await self._maintenance.delete_named(namespace, part, parents=ids, dry_run=request.dry_run)
+            if not request.dry_run:
+                await delete_logs(self._logs, rows)
+            removed += [job_id for _, job_id, _ in rows]
+        return RemoveJobsReply(removed=removed)
 
     async def plan(
         self, namespace: str, ids: Sequence[str], *, later: Collection[str] = (), children: bool = False

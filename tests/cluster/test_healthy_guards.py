@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from blixard import __version__
+from blixard import __version__, open_client
 from tests.cluster.operator import Machine, form_cluster, program
 from tests.support import previous_release
 
@@ -37,7 +37,8 @@ async def check_healthy(machine, *, alerts=()):
     blob.parent.mkdir(exist_ok=True)
     blob.write_bytes(b"unused")
     os.utime(blob, (time.time() - 3600,) * 2)
-    async with machine.connect() as client:  # The command would wait a minute to erase the new job's options.
+    # The command would wait a minute to erase the new job's options.
+    async with open_client(data_dir=machine.data_dir) as client:
         await client.prune(unused=True)
     assert not blob.exists()
     return status["cluster"]["store_id"]

@@ -61,6 +61,8 @@ async def test_restart_compaction_renaming_and_a_new_container(machines, tmp_pat
     serve = program(volume, "serve", "--no-worker", "--port", "0")
     await host.spawn([*container, host.data_dir, volume, *serve], ready="listening on")
     await check_healthy(host)
+    await host.kill()
+    await host.process.communicate()  # The server outlives `unshare` for a moment, and keeps its pipe open.
 
 
 async def test_rolling_upgrade_failover_and_replacement(machines, tmp_path, monkeypatch):

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.default
 NOW = SystemClock().now()
 ADD = Statement(
     "add",
-    "INSERT INTO tokens (id, namespace, name, hash, scopes, created_at) VALUES (:id, '', '', :id, '', 1) RETURNING id",
+    "INSERT INTO tokens (id, namespace, name, hash, scopes, created_at) VALUES (:id, '*', '', :id, '', 1) RETURNING id",
 )
 REFER = Statement("refer", "INSERT INTO blob_refs (digest, namespace, owner) VALUES (:digest, 'default', 'job:x')")
 COUNT = "SELECT count(*) FROM tokens"

@@ -2,7 +2,7 @@
 
 ``ThreadPoolExecutor.submit``, and with it ``loop.run_in_executor``, passes no context on. Neither the thread nor the
 timing of a durable call tells later whether it was made for a step or beside it, so the submission must record that.
-Only the variables that describe the step are passed, because a pool's threads may have their own values of others.
+Only the variables that describe the step are passed, because a pool's threads may set other variables themselves.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ class Logins:
     async def _create(
         self, scope: HTTPScope, *, digest: str = "", session: str = "", stored_session: str = ""
     ) -> Login:
-        # The cookie records whether it needs a key, because whoever replays it chooses the headers.
+        # The cookie records whether it needs a key, because an attacker who replays it chooses the headers.
         now, key = self._plane.system_clock.now(), "" if _is_remote_tls(scope) else f"~{secrets.token_hex(12)}/"
         record = LoginRecord(digest, now, now, session, stored_session, key)
         return Login(await seal(self._plane, record, _PURPOSE), key)

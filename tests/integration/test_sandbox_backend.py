@@ -376,7 +376,7 @@ def in_directory(here, place, name, script):
 
 
 def template_of(supervisor):
-    (template,) = set(supervisor.children()) - set(inside(supervisor))
+    (template,) = [child for child in supervisor.children() if pid_namespace(child) == pid_namespace(supervisor)]
     return template
 
 
@@ -388,10 +388,11 @@ async def test_killing_the_template_loses_only_its_job(backend, place):
     running = asyncio.create_task(backend.execute(job, observer))
     await observer.wait(lambda: observer.stdout == "here\n")
     (supervisor,) = supervisors_of(backend)
-    await wait_until(lambda: sum(len(each.children()) for each in supervisor.children()) == 2, "the next sandbox")
+    template = template_of(supervisor)
+    await wait_until(lambda: len(template.children()) == 2, "the next sandbox")
     processes = supervisor.children(recursive=True)
     assert (here / "data").exists()
-    template_of(supervisor).kill()
+    template.kill()
     async with asyncio.timeout(DEADLINE):
         assert (await running).kind is OutcomeKind.LOST
     assert not any(process.is_running() for process in processes)
@@ -468,13 +469,18 @@ async def test_the_next_sandboxes_lie_ready_and_their_loss_costs_nothing(backend
     assert not any(psutil.pid_exists(pid) for pid in ready)
 
 
+def pid_namespace(process: psutil.Process) -> Path | None:
+    """Return ``None`` if the process has ended, as those of the previous job's sandbox may at any time."""
+    try:
+        return Path(f"/proc/{process.pid}/ns/pid").readlink()
+    except OSError:
+        return None
+
+
 def inside(supervisor: psutil.Process) -> list[psutil.Process]:
     """Return the descendants of a supervisor that are in sandboxes, which have numbers of their own there."""
-
-    def numbers(process: psutil.Process) -> Path:
-        return Path(f"/proc/{process.pid}/ns/pid").readlink()
-
-    return [process for process in supervisor.children(recursive=True) if numbers(process) != numbers(supervisor)]
+    own = pid_namespace(supervisor)
+    return [process for process in supervisor.children(recursive=True) if pid_namespace(process) not in (own, None)]
 
 
 async def test_jobs_with_and_without_grants_can_follow_each_other(

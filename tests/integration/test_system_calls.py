@@ -29,8 +29,8 @@ async def main():
         backend = make(BackendSettings(scratch=Path(sys.argv[1]), slots=1))
         await backend.start()
         function, command = FunctionPayload(function="os:getpid"), CommandPayload(argv=("true",))
-        for payload, arguments in (function, b"[[],{}]"), (command, b"[]"):
-            spec = JobSpec(name="job", payload=payload, requirements=JobRequirements(isolation=isolation))
+        for payload, arguments, warm in (function, b"[[],{}]", sys.argv[3] or False), (command, b"[]", False):
+            spec = JobSpec(name="job", payload=payload, requirements=JobRequirements(isolation=isolation), warm=warm)
             execution = Execution(ref=AttemptRef("default", spec.name, 1), spec=spec, arguments=arguments)
             for _ in range(int(sys.argv[2]) if arguments == b"[[],{}]" else 1):
                 outcome = await backend.execute(execution, Recorder())
@@ -41,7 +41,7 @@ asyncio.run(main())
 """
 
 
-def trace_calls(*options: str, functions: int = 1) -> tuple[str, list[str]]:
+def trace_calls(*options: str, functions: int = 1, warm: str = "") -> tuple[str, list[str]]:
     """Run functions and a command at each isolation; return what was said and the traced calls."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as place:  # a sandbox has a /tmp for itself
         trace, scratch = Path(place, "trace"), Path(place, "scratch")
@@ -50,7 +50,7 @@ def trace_calls(*options: str, functions: int = 1) -> tuple[str, list[str]]:
         path = os.pathsep.join([str(Path.cwd()), os.environ.get("PYTHONPATH", "")])
         environment = {**os.environ, "PYTHONPATH": path}
         tracer = subprocess.Popen(
-            [*words, str(scratch), str(functions)], stdout=subprocess.PIPE, text=True, env=environment
+            [*words, str(scratch), str(functions), warm], stdout=subprocess.PIPE, text=True, env=environment
         )
         try:
             said, _ = tracer.communicate(timeout=60)
@@ -65,8 +65,8 @@ def trace_calls(*options: str, functions: int = 1) -> tuple[str, list[str]]:
         return said, lines
 
 
-def count_calls(*options: str, functions: int = 1) -> tuple[str, Counter[str]]:
-    said, lines = trace_calls(*options, functions=functions)
+def count_calls(*options: str, functions: int = 1, warm: str = "") -> tuple[str, Counter[str]]:
+    said, lines = trace_calls(*options, functions=functions, warm=warm)
     return said, Counter(re.findall(r"^\d+ +(\w+)\(", "\n".join(lines), re.MULTILINE))
 
 
@@ -88,6 +88,13 @@ def test_closing_descriptors_costs_no_call_for_each_possible_number() -> None:
     said, calls = count_calls("-e", "trace=close,close_range", "-e", "inject=close_range:error=ENOSYS")
     assert said.count("completed None") == 4, said
     assert calls["close_range"] > 0
+    assert calls["close"] < 20_000
+
+
+def test_a_forked_call_closes_its_descriptors_in_few_calls():
+    # No error is injected here: strace would change the call's number, for which the job's filter kills it.
+    said, calls = count_calls("-e", "trace=close", warm="fork")
+    assert said.count("completed None") == 4, said
     assert calls["close"] < 20_000
 
 

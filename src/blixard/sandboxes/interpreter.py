@@ -33,6 +33,7 @@ from blixard.domain.rules.limits import MAX_CELL_RESULT_BYTES, MAX_IMAGE_PIXELS
 from blixard.execution.backends.executor.calls import format_traceback, safe_str
 from blixard.execution.backends.executor.shutdown import finalize_process
 from blixard.execution.backends.generators import seed_generators
+from blixard.execution.backends.sandbox.kernel import close_all_except
 from blixard.sandboxes.child import raise_oom_score
 from blixard.sandboxes.messages import (
     CellOutput,
@@ -127,7 +128,7 @@ def _renumber_fds(*fds: int) -> None:
     high = [fcntl.fcntl(fd, fcntl.F_DUPFD, FREE_FD) for fd in fds]
     for number, fd in enumerate(high):
         os.dup2(fd, number, inheritable=number < AGENT_FD)
-    os.closerange(len(fds), os.sysconf("SC_OPEN_MAX"))
+    close_all_except(range(len(fds)))
 
 
 class Interpreter:

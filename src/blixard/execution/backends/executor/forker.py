@@ -22,6 +22,7 @@ from blixard.execution.backends.executor.calls import CallOutcome
 from blixard.execution.backends.fork_safety import ForkCheck
 from blixard.execution.backends.generators import RandomStateMonitor, seed_generators
 from blixard.execution.backends.packets import create_memfd, read_memfd
+from blixard.execution.backends.sandbox.kernel import close_all_except
 from blixard.execution.backends.sandbox.namespaces import exit_with_status
 from blixard.execution.backends.zygote.kernel import become_subreaper, kill_descendants
 from blixard.execution.backends.zygote.memory import freeze_memory
@@ -34,7 +35,6 @@ _decode = msgspec.msgpack.Decoder(tuple[CallOutcome, float, str | None, str | No
 """Decodes a ``PerformedCall``, followed by the types of its result."""
 RESULT_DESCRIPTOR = 4
 """File descriptor of the memfd to which a fork writes its result. It follows that of the job's channel."""
-_MAX_FD = 1 << 20
 _CANCEL = int(signal.SIGTERM)
 _CANCEL_ALONE = (_CANCEL,)
 _UNBLOCK = int(signal.SIG_UNBLOCK)
@@ -82,7 +82,7 @@ class Forker:
             random.setstate(self._random_state)  # Undo Python's reseeding after fork.
         # The executor's open files would look like files that the job failed to close.
         os.dup2(self._ipc_info, RESULT_DESCRIPTOR, inheritable=False)
-        os.closerange(RESULT_DESCRIPTOR + 1, _MAX_FD)
+        close_all_except(range(RESULT_DESCRIPTOR + 1))
         _signal.pthread_sigmask(_UNBLOCK, _CANCEL_ALONE)
         if was_cancelled:
             signal.raise_signal(signal.SIGTERM)

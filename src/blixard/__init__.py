@@ -84,7 +84,7 @@ if TYPE_CHECKING:
     from blixard.sdk.sandbox import Sandbox
     from blixard.sdk.workflow import Chain, chain, group
 
-__version__ = "0.10.0"
+__version__ = "0.11.0.dev0"
 
 if not getattr(sys, "_is_gil_enabled", lambda: True)():
     import warnings

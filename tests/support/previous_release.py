@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.support.environments import install_commit
 
-VERSION = "0.9.0"
+VERSION = "0.10.0"
 COMMITS = {
     "0.3.0": "51a4de89",
     "0.4.0": "28c0cfa2",
@@ -19,6 +19,7 @@ COMMITS = {
     "0.7.0": "4351ae3f",
     "0.8.0": "f583a549",
     "0.9.0": "8bdb4b43",
+    "0.10.0": "e8a7f789",
 }
 
 

@@ -32,7 +32,7 @@ NOT_COLLECTED = (
     "unit/sandboxes",
     "unit/server/api/test_time_slice.py",
     "unit/server/e2b",
-    "unit/test_local_peers.py",
+    "unit/system/test_local_peers.py",
 )
 SKIPPED = {
     "PostgreSQL in a user namespace": ("counterparts/test_django.py::TestWagtail",),
@@ -79,8 +79,8 @@ SKIPPED = {
     "ps, which the imitation lacks": ("unit/cli/test_care.py::test_completion_can_be_shown",),
     "a container's user without a home": ("unit/config/test_app_config.py::test_a_user_without_a_home",),
     "glibc's allocator": (
-        "unit/test_garbage.py::test_a_thread_keeps_no_large_block",
-        "unit/test_garbage.py::test_free_memory_is_returned",
+        "unit/system/test_garbage.py::test_a_thread_keeps_no_large_block",
+        "unit/system/test_garbage.py::test_free_memory_is_returned",
     ),
     "/dev/full": (
         "unit/core/storage/test_busy_objects.py::test_a_full_directory",

@@ -235,9 +235,9 @@ def test_exit_with_unread_commands_is_noticed(tmp_path):
 
 
 CYCLES = """
-import gc, weakref, blixard.garbage
+import gc, weakref, blixard.system.garbage
 
-blixard.garbage.INTERVAL_SECONDS = 0.1
+blixard.system.garbage.INTERVAL_SECONDS = 0.1
 gc.set_threshold(0)
 
 @app.job

@@ -194,7 +194,7 @@ def test_stored_step_errors_run_no_code(tmp_path):
 
 RECORD_COLLECTORS = """
 import os
-from blixard import garbage
+from blixard.system import garbage
 
 def record():
     with open(os.path.join(os.path.dirname(__file__), "events"), "a") as events:

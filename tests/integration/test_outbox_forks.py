@@ -16,7 +16,7 @@ settings.configure(
 django.setup()
 import blixard
 from blixard.django.database import Outbox
-from blixard.forks import enable_fork_delays
+from blixard.system.forks import enable_fork_delays
 
 enable_fork_delays()
 is_locked, is_forking = threading.Event(), threading.Event()

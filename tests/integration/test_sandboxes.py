@@ -26,10 +26,10 @@ from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.sandbox.cgroups import find_hierarchies
-from blixard.locks import is_free
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxState, SandboxView, StartProgramRequest
 from blixard.protocol.cells import RunCellRequest
 from blixard.protocol.tokens import CreateTokenRequest, Scope
+from blixard.system.locks import is_free
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.sandbox_rig import hosts, left_in, named
 from tests.integration.serve_rig import running

@@ -17,9 +17,9 @@ from blixard.client.http import HttpClient
 from blixard.client.links.http_link import ServerAddress
 from blixard.core.storage.sealing import KEY_FILE, encode_key
 from blixard.errors import StoreFull
-from blixard.filesystem import write_private
 from blixard.protocol.route import PREFIX
 from blixard.protocol.tokens import CreateTokenRequest, Scope
+from blixard.system.filesystem import write_private
 from tests.ports import hold_ports
 from tests.support import own_user
 from tests.support.processes import ROOT, stop

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from blixard.core.services.teams.tokens import new_secret
-from blixard.filesystem import write_private
+from blixard.system.filesystem import write_private
 from tests.ports import hold_ports
 from tests.support.fleet import Program
 from tests.waiting import PATIENCE

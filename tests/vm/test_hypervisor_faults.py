@@ -38,7 +38,7 @@ from blixard.execution.vm.hypervisor.machine import ConfinedMachine
 from blixard.execution.vm.hypervisor.orphans import LOCK
 from blixard.execution.vm.hypervisor.qemu import QemuHypervisor
 from blixard.execution.vm.hypervisor.saved import MEMORY, STATE, write_template
-from blixard.locks import is_free
+from blixard.system.locks import is_free
 from tests.conformance.hypervisor.rig import MEMORY_MB, REAL_RIGS, Machines, RealRig, real_rig
 from tests.conformance.hypervisor.shell_guest import SECONDS, Shell, ready, run
 from tests.release import cells

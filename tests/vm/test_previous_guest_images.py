@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from blixard.locks import is_free
+from blixard.system.locks import is_free
 from tests.support import previous_release
 from tests.vm.leaser import CACHE, default_image, share_finding
 from tests.waiting import until

@@ -8,8 +8,8 @@ import pytest
 from blixard import Client, Image, Sandbox, errors
 from blixard.client.opening import open_client
 from blixard.domain.grants import Grants
-from blixard.locks import is_free
 from blixard.protocol.boxes import ProgramState, SandboxState, StartProgramRequest, TerminalSize
+from blixard.system.locks import is_free
 from tests.integration.sandbox_rig import hosts, left_in, named
 from tests.support.microvm import busybox_layout, vm_settings
 from tests.support.package_index import index  # noqa: F401 -- a fixture

@@ -22,15 +22,15 @@ from celery.utils.imports import symbol_by_name
 from celery.utils.log import worker_logger
 from celery.worker import WorkController, state
 
-from blixard import garbage
 from blixard.celery import revocations
 from blixard.celery.broker import Broker, find_job, iter_jobs
 from blixard.celery.messages import decode_message, read_argument
 from blixard.domain.state_machine import JobState
 from blixard.errors import Forbidden, Unauthenticated, Unavailable
-from blixard.forks import delay_forks
 from blixard.protocol.jobs import JobDetail, JobFilter, JobView
 from blixard.protocol.workers import WorkerView
+from blixard.system import garbage
+from blixard.system.forks import delay_forks
 
 REVOCATION_POLL_SECONDS = 0.25
 CANCELLATION_POLL_SECONDS = 0.5

@@ -24,9 +24,9 @@ from blixard.core.services.cluster import MIN_FREE_BYTES
 from blixard.domain.requirements import WITHOUT_SANDBOX, Isolation, JobRequirements, WorkerType, check_policy
 from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.errors import BlixardError, ConfigError, NotSupportedHere, StoreUnavailable
-from blixard.platforms import IS_LINUX, IS_MACOS, USE_LINUX
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import E2bUse, TokenView
+from blixard.system.platforms import IS_LINUX, IS_MACOS, USE_LINUX
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
@@ -220,7 +220,7 @@ def _check_sqlite() -> Iterator[CheckResult]:
 
 
 def _check_data_dir(path: Path) -> Iterator[CheckResult]:
-    from blixard.filesystem import check_local
+    from blixard.system.filesystem import check_local
 
     existing = next(candidate for candidate in (path, *path.parents) if candidate.exists())
     name = "data directory"

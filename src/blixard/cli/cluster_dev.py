@@ -22,9 +22,9 @@ from blixard.core.cluster.join_token import parse_token
 from blixard.core.cluster.joining import JoinPlan, join_cluster
 from blixard.core.services.clock import SystemClock
 from blixard.errors import ConfigError, Conflict, StoreUnavailable
-from blixard.filesystem import make_private_directory
-from blixard.locks import FileLock
 from blixard.protocol.cluster import CreateJoinTokenRequest, NodeAddresses
+from blixard.system.filesystem import make_private_directory
+from blixard.system.locks import FileLock
 
 if TYPE_CHECKING:
     from blixard.client.http import HttpClient

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 
 from blixard.execution.backends.readiness import wait_until_ready
-from blixard.platforms import IS_MACOS, IS_WINDOWS
+from blixard.system.platforms import IS_MACOS, IS_WINDOWS
 
 POLL_SECONDS = 0.01
 """Pipes are polled on Windows, where a pending read blocks every other use of the handle."""

@@ -26,7 +26,7 @@ from blixard.core.storage.sqlite.existing import open_existing
 from blixard.domain.state_machine import TERMINAL
 from blixard.errors import BlixardError, Conflict
 from blixard.execution.vm.image.store import NAMES
-from blixard.locks import FileLock, is_free
+from blixard.system.locks import FileLock, is_free
 
 _AGENT_COPIES = "agent-copies"
 """The only entry if `blixard mcp` uses a remote server."""

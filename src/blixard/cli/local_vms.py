@@ -15,7 +15,7 @@ from blixard.cli.output import note, prompt
 from blixard.domain.requirements import JobRequirements
 from blixard.domain.vm import VmView
 from blixard.errors import Conflict, ServerUnreachable, VmNotFound
-from blixard.platforms import IS_LINUX
+from blixard.system.platforms import IS_LINUX
 
 if TYPE_CHECKING:
     from blixard.execution.vm.control import ControlClient

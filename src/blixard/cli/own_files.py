@@ -8,7 +8,7 @@ from pathlib import Path
 
 from blixard.core.services.guards.linked import MARKER
 from blixard.core.storage.files.blobs import TEMPORARY_PATTERN
-from blixard.platforms import FINDER_FILE
+from blixard.system.platforms import FINDER_FILE
 
 _HEX = "[0-9a-f]"
 _SHARD = _HEX * 2

@@ -9,7 +9,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from blixard.installation import choose_installer
+from blixard.system.installation import choose_installer
 
 
 def find_local_project(name: str, start: Path) -> Path | None:

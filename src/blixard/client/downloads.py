@@ -15,12 +15,12 @@ from blixard.client.async_client import AsyncClient
 from blixard.domain.artifact import Artifact, check_artifact_name
 from blixard.domain.rules.features import Feature
 from blixard.errors import InvalidRequest
-from blixard.platforms import check_download_name
 from blixard.protocol import routes
 from blixard.protocol.transport.file_bodies import open_file
 from blixard.protocol.transport.progress import count_chunks, show_progress
 from blixard.protocol.transport.threaded import Steps, ThreadedSink, run_steps
 from blixard.protocol.transport.transfers import transfer_all
+from blixard.system.platforms import check_download_name
 
 
 async def download(client: AsyncClient, artifact: Artifact, target: Path) -> None:

@@ -16,8 +16,8 @@ from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.rules.batch import parent_batch_id
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.errors import InternalError, OutcomeUnknown, ServerUnreachable, StoreUnavailable
-from blixard.locks import is_free
 from blixard.protocol.events import EventFilter, StreamEvent
+from blixard.system.locks import is_free
 
 if TYPE_CHECKING:
     from blixard.client.local.job_supervisor import EmbeddedJobSupervisor

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from blixard.domain.grants import Grants
 from blixard.errors import InvalidRequest
-from blixard.local_paths import is_url, parse_local_path
-from blixard.platforms import IS_WINDOWS, to_posix
+from blixard.system.local_paths import is_url, parse_local_path
+from blixard.system.platforms import IS_WINDOWS, to_posix
 
 
 def find_working_directory(*paths: str) -> str | None:

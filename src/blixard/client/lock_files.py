@@ -23,7 +23,7 @@ from blixard.domain.image import (
     parse_requirements,
 )
 from blixard.errors import InvalidRequest
-from blixard.greenlets import unpatched
+from blixard.system.greenlets import unpatched
 
 EXPORT_TIMEOUT = 60.0
 

@@ -11,8 +11,8 @@ import msgspec
 from blixard.domain.outcome import AttemptError, NotKept, OutcomeKind, describe_cancellation
 from blixard.domain.state_machine import JobState
 from blixard.errors import BlixardError, BlobNotFound
-from blixard.platforms import IS_LINUX
 from blixard.protocol.jobs import JobResult
+from blixard.system.platforms import IS_LINUX
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient

@@ -25,9 +25,9 @@ from blixard.domain.text.quantities import format_sizes
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope, check_unique
 from blixard.domain.values.typed_json import find_types
 from blixard.errors import InvalidRequest, LimitExceeded, NotFound, QuotaExceeded
-from blixard.platforms import to_posix
 from blixard.protocol.jobs import BatchView, SubmitRequest
 from blixard.protocol.transport.transfers import transfer_all
+from blixard.system.platforms import to_posix
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient

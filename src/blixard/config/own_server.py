@@ -20,7 +20,7 @@ def is_own_server(urls: str, data_dir: Path) -> bool:
     """Return whether each of the URLs is the address at which the running server of ``data_dir`` listens."""
     if sys.platform == "win32":
         return False
-    from blixard.locks import is_free
+    from blixard.system.locks import is_free
 
     lock = data_dir / "owner.lock"
     try:

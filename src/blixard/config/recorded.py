@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from blixard.config.settings import RETENTIONS, Settings
-from blixard.filesystem import translate_os_errors, write_private
+from blixard.system.filesystem import translate_os_errors, write_private
 
 RECORD_NAME = "server-settings.json"
 _log = logging.getLogger(__name__)

@@ -19,7 +19,7 @@ import msgspec
 
 from blixard.config.units import format_duration, format_size, parse_duration, parse_size
 from blixard.errors import InvalidRequest
-from blixard.local_paths import parse_local_path
+from blixard.system.local_paths import parse_local_path
 
 MAX_TEXT = 4096
 MAX_ENTRIES = 64

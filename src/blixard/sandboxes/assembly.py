@@ -15,11 +15,11 @@ from blixard.execution.backends.contract import BackendSettings, ExecutionBacken
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.images.contract import ImageProvider
 from blixard.execution.worker.home import WorkerHome
-from blixard.locks import FileLock
 from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.fleet.store import HostStore
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.images import SandboxImages
+from blixard.system.locks import FileLock
 
 if TYPE_CHECKING:
     from blixard.execution.vm.service import VmService

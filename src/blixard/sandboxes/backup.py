@@ -19,12 +19,12 @@ import msgspec
 
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.errors import BlixardError, BlobNotFound, ConfigError, LimitExceeded, StoreFull, StoreUnavailable
-from blixard.filesystem import translate_os_errors
 from blixard.sandboxes.copies import read_label
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, ReadFile, list_parts
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, decode_row, get_tombstone
 from blixard.sandboxes.live_files import read_files
 from blixard.sandboxes.records import PROGRAMS, RECORD, VM
+from blixard.system.filesystem import translate_os_errors
 
 MAX_TRIES = 4
 MAX_ENTRIES = 1_000_000

@@ -31,7 +31,6 @@ from blixard.errors import (
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
 from blixard.execution.vm.hypervisor.saved import read_suspended_host
-from blixard.filesystem import translate_os_errors
 from blixard.protocol.boxes import (
     KEEP_FOREVER,
     CreateSandboxRequest,
@@ -47,6 +46,7 @@ from blixard.sandboxes.records import (
     SandboxRecord,
 )
 from blixard.sandboxes.syncing import sync_tree
+from blixard.system.filesystem import translate_os_errors
 
 _RECORD_PREFIX = re.compile(rb'\{"namespace":"([\w.:-]+)"(?:,"asked":\{"id":"\w+"(?:,"name":"([\w.:-]+)")?)?')
 """Matches the start of a record, which survives if the file is truncated."""

@@ -38,7 +38,6 @@ from blixard.errors import (
     Unavailable,
 )
 from blixard.execution.backends.contract import ExecutionBackend
-from blixard.execution.threads import finish_in_thread
 from blixard.protocol.boxes import FORKED_FILES, CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.copies import WorkingCopies, temporary_directory
 from blixard.sandboxes.fleet.store import HostStore
@@ -59,6 +58,7 @@ from blixard.sandboxes.records import (
 from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import FREE_SPACE_HINT, SandboxRun
 from blixard.sandboxes.saved_tmp import get_tmp_limit
+from blixard.system.threads import finish_in_thread
 from blixard.telemetry import LogThrottle
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from blixard.filesystem import sync_file_system, sync_path
+from blixard.system.filesystem import sync_file_system, sync_path
 
 MAX_FSYNCS = 100
 """For more files, one ``syncfs`` is usually faster, although it also waits for what other programs have written."""

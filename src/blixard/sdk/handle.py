@@ -21,7 +21,6 @@ from blixard.domain.state_machine import JobState
 from blixard.domain.values.option_values import Key, check_option_type, parse_optional_key
 from blixard.domain.values.typed_json import attach_types, find_types
 from blixard.errors import StreamRestarted
-from blixard.local_paths import parse_local_path
 from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
 from blixard.sdk.connection import current_workflow
@@ -30,6 +29,7 @@ from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.parent import Parent
 from blixard.sdk.results import fetch_result, inline_result, wait_for_app
 from blixard.sdk.values import decode_result, decode_yielded, encode_signal
+from blixard.system.local_paths import parse_local_path
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient

@@ -1,4 +1,5 @@
-"""The operating system calls that differ between Linux and macOS. See DESIGN.md.
+"""Low-level access to the host and the interpreter: files, locks, processes, memory and the installation.
 
-Each function selects its call by the platform, never because another call failed.
+Where Linux and macOS differ, a function selects its call by the platform, never because another call failed. See
+DESIGN.md.
 """

@@ -9,7 +9,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 from blixard.errors import NotSupportedHere
-from blixard.platforms import IS_WINDOWS
+from blixard.system.platforms import IS_WINDOWS
 
 if TYPE_CHECKING:
     from blixard.testing.clock import FakeClock

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from blixard.core.cluster.certificates import make_authority
-from blixard.filesystem import write_private
+from blixard.system.filesystem import write_private
 from tests.cluster.jobs.checker import Stored, StoredAttempt, find_differences, find_faults
 from tests.cluster.jobs.door import Door, Gone, Refused
 from tests.cluster.jobs.history import Seen

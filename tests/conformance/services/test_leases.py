@@ -21,8 +21,8 @@ from blixard.domain.retry import RetryPolicy
 from blixard.domain.state_machine import JobState
 from blixard.domain.worker import SessionState, WorkerOffer
 from blixard.errors import InvalidRequest, LeaseLost, SessionExpired, StoreFull
-from blixard.locks import FileLock, boot_id
 from blixard.protocol.workers import LogBatch
+from blixard.system.locks import FileLock, boot_id
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, completed, failed, make_spec, submit
 from tests.support.services import DEADLINE, LEASE, pass_lease_time

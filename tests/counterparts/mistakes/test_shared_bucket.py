@@ -32,7 +32,7 @@ runpy.run_module("blixard", run_name="__main__")
 """Under libfaketime, ``time.sleep`` fails with EINVAL, and a command calls it while another has the write lock."""
 AS_SNAPSHOT = """
 import pathlib, sys
-from blixard import filesystem
+from blixard.system import filesystem
 identity = filesystem.identify_file(pathlib.Path(sys.argv.pop(1)))
 filesystem.identify_file = lambda path: identity
 """

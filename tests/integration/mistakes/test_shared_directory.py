@@ -14,7 +14,7 @@ from blixard.cli.local_data import IN_DATA
 from blixard.cli.own_files import find_strangers
 from blixard.execution.vm.hypervisor import orphans
 from blixard.execution.vm.owner import OwnerDirectory, clean_up_dead_owners
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 from tests.support.fleet import connect
 from tests.support.stores import run, site
 from tests.waiting import until

@@ -8,8 +8,8 @@ import apsw
 
 import blixard
 from blixard.errors import StoreUnavailable
-from blixard.filesystem import check_local
-from blixard.locks import boot_id
+from blixard.system.filesystem import check_local
+from blixard.system.locks import boot_id
 
 connections = []
 apsw.connection_hooks.append(connections.append)

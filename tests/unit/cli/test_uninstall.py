@@ -10,7 +10,7 @@ import apsw
 import pytest
 
 from blixard.config.locations import platform_data_dir
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 from tests.unit.cli.conftest import Shell
 
 

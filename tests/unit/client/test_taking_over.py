@@ -15,10 +15,10 @@ from blixard.config.settings import Settings, StorageSettings
 from blixard.domain.job_limits import LimitRule
 from blixard.domain.schedule import Schedule, Timing
 from blixard.errors import OutcomeUnknown
-from blixard.locks import FileLock
 from blixard.protocol.jobs import OpenBatchRequest
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
+from blixard.system.locks import FileLock
 from tests.conformance.services.worker import make_spec
 from tests.waiting import PATIENCE
 

@@ -13,7 +13,7 @@ from blixard.config.recorded import record_listening, record_settings
 from blixard.config.reference import default_toml
 from blixard.config.schema import all_keys
 from blixard.errors import ConfigError
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 
 HUGO = b"baseURL = 'https://example.org/'\n[server]\n[[server.headers]]\nfor = '/**'\n"
 

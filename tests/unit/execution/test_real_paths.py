@@ -3,7 +3,7 @@
 import itertools
 import os
 
-from blixard.execution.real_paths import real_path
+from blixard.system.real_paths import real_path
 
 
 def test_paths_resolve_as_with_realpath(tmp_path, monkeypatch):

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from blixard.execution.threads import finish_in_thread
+from blixard.system.threads import finish_in_thread
 
 
 @pytest.mark.parametrize("cancellations", [1, 3])

@@ -18,7 +18,6 @@ from blixard.domain.identifiers.ids import new_id
 from blixard.domain.job_limits import Limit
 from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
-from blixard.locks import FileLock
 from blixard.protocol import boxes
 from blixard.protocol.events import EventFilter
 from blixard.sandboxes import messages
@@ -32,6 +31,7 @@ from blixard.sandboxes.fleet.router import SandboxRouter
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow
 from blixard.sandboxes.images import SandboxImages
 from blixard.sandboxes.records import CANCELLED, KILLED, SandboxRecord
+from blixard.system.locks import FileLock
 from blixard.testing import infrastructure
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import submit

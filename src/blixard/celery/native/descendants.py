@@ -20,7 +20,7 @@ from celery.concurrency.base import BasePool
 from celery.worker import state
 
 from blixard.celery.native.registry import is_cold_shutdown
-from blixard.platforms import IS_LINUX, IS_WINDOWS
+from blixard.system.platforms import IS_LINUX, IS_WINDOWS
 
 MARKER_VARIABLE = "_BLIXARD_POOL_PROCESS"
 """Identifies the descendants whose parents have exited. A subreaper would collect their zombies instead."""

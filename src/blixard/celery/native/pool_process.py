@@ -18,7 +18,7 @@ from blixard.celery.history import History
 from blixard.celery.native import descendants
 from blixard.celery.native.registry import WORKERS
 from blixard.celery.sending import REPEATS_SINCE
-from blixard.platforms import IS_MACOS
+from blixard.system.platforms import IS_MACOS
 
 HISTORY_PROPERTY = "blixard_history"
 """A property of a repeated task's request. Unlike a header, it does not spread to the task's retries."""

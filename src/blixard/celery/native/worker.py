@@ -58,9 +58,9 @@ from blixard.errors import BlixardError, ConfigError
 from blixard.execution.backends.installed.app_log import find_secrets
 from blixard.execution.backends.masking import Masker
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
-from blixard.forks import enable_fork_delays
-from blixard.greenlets import uses_gevent
 from blixard.protocol.transport.connections import make_ssl_context
+from blixard.system.forks import enable_fork_delays
+from blixard.system.greenlets import uses_gevent
 
 ACKNOWLEDGED = make_completed("acknowledged")
 CLOSE_SECONDS = 10.0

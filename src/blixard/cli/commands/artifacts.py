@@ -18,9 +18,9 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.rules.batch import is_batch_id, parent_batch_id
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
-from blixard.local_paths import parse_local_path
 from blixard.protocol.jobs import ArtifactList
 from blixard.protocol.transport.progress import show_progress
+from blixard.system.local_paths import parse_local_path
 
 app = CommandGroup()
 STANDARD_OUTPUT = "-"

@@ -105,7 +105,7 @@ def load_group(name: str) -> CommandGroup:
 
 def _guard_commands(group: CommandGroup, parents: tuple[str, ...]) -> None:
     """Make the commands that need another platform say so. Their help still works."""
-    from blixard.platforms import require_linux, require_unix
+    from blixard.system.platforms import require_linux, require_unix
 
     for name, inner in group.groups.items():
         _guard_commands(inner, (*parents, name))

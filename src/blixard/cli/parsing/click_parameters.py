@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, get_args, get_origin
 import click
 
 from blixard.cli.parsing.grammar import Completer, Parameter
-from blixard.local_paths import parse_local_path
+from blixard.system.local_paths import parse_local_path
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

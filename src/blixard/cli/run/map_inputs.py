@@ -24,7 +24,7 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_BLOB_BYTES, MIB
 from blixard.domain.values.converters import WORD
 from blixard.errors import InvalidRequest, LimitExceeded
-from blixard.platforms import read_at, to_posix
+from blixard.system.platforms import read_at, to_posix
 
 READ_BLOCK = 1 * MIB
 SAMPLE_LINES = 20

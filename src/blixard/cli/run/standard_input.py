@@ -18,8 +18,8 @@ from blixard.cli.run.stdin_sharing import is_read_by_caller
 from blixard.domain.job_io.standard_input import HEARTBEAT_SECONDS
 from blixard.domain.rules.limits import MAX_STDIN_BYTES, MIB
 from blixard.errors import BlixardError, InvalidRequest
-from blixard.platforms import IS_LINUX, IS_WINDOWS, read_at
 from blixard.protocol.jobs import InputPart
+from blixard.system.platforms import IS_LINUX, IS_WINDOWS, read_at
 
 if not IS_WINDOWS:
     import fcntl

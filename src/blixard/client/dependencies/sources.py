@@ -15,7 +15,7 @@ from blixard.client.dependencies.ignore_files import IgnoreFile, iter_gitignores
 from blixard.client.dependencies.upload_rules import MANIFEST, UploadRules
 from blixard.errors import InvalidRequest
 from blixard.execution.bundling.archive import UncheckedFilesError
-from blixard.greenlets import unpatched
+from blixard.system.greenlets import unpatched
 
 _NOT_SOURCES = {".git", "__pycache__", "node_modules"}
 _VERSION_SETTING = r"""(version[-_]?file\w*|write_to|\bfile|\bpath)["']?\s*[=:]\s*["']?([\w./-]*/)?"""

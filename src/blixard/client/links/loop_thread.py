@@ -17,7 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
-from blixard.greenlets import uses_eventlet, uses_gevent
+from blixard.system.greenlets import uses_eventlet, uses_gevent
 
 JOIN_POLL_SECONDS = 0.001
 R = TypeVar("R")

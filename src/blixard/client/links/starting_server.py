@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from blixard.platforms import IS_LINUX
+from blixard.system.platforms import IS_LINUX
 
 _LISTENING = b"0A"
 """The TCP_LISTEN state in /proc/net/tcp."""

@@ -6,7 +6,7 @@ import threading
 from pathlib import Path
 
 from blixard.domain.identifiers.ids import new_id
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 
 
 class Submitter:

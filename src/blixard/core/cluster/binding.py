@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from blixard.errors import NotSupportedHere
-from blixard.installation import choose_installer
+from blixard.system.installation import choose_installer
 
 PACKAGE = "blixard-hiqlite"
 MAX_CACHED_WHEELS = 5

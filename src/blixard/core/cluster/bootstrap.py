@@ -49,10 +49,10 @@ from blixard.core.storage.sealing import KEY_FILE, create_key_file
 from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE, new_id
 from blixard.errors import ConfigError, InvalidRequest
-from blixard.filesystem import check_local, make_private_directory, write_private
 from blixard.protocol.cluster import CreateJoinTokenReply, CreateJoinTokenRequest, NewNode, NodeAddresses
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
+from blixard.system.filesystem import check_local, make_private_directory, write_private
 
 MAX_NAME_LENGTH = 63
 FIRST_TOKEN_USES = 2
@@ -234,7 +234,7 @@ def _copy_files(source: Path, data_dir: Path) -> None:
     """Copy blobs and logs, and sync them to disk."""
     if source == data_dir:
         return
-    from blixard.filesystem import sync_tree
+    from blixard.system.filesystem import sync_tree
 
     for name in COPIED_DIRECTORIES:
         if (source / name).is_dir():

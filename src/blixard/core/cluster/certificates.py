@@ -25,7 +25,7 @@ from blixard.core.cluster.identity import ClusterIdentity
 from blixard.core.services.views import to_datetime
 from blixard.domain.clock import Clock
 from blixard.errors import ConfigError, InvalidRequest
-from blixard.filesystem import remove_group_access, write_private
+from blixard.system.filesystem import remove_group_access, write_private
 from blixard.telemetry import Logger
 
 VALID_FOR = dt.timedelta(days=3650)

@@ -11,7 +11,7 @@ from blixard.core.cluster.identity import STORE_NAME, load_identity
 from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake
 from blixard.core.storage.sqlite.existing import check_not_lost
 from blixard.errors import ConfigError, Conflict
-from blixard.locks import is_free
+from blixard.system.locks import is_free
 
 STANDALONE_DATABASE = "blixard.db"
 OWNER_LOCK = "owner.lock"

@@ -31,10 +31,10 @@ from blixard.core.storage.hiqlite.availability import require_binding
 from blixard.core.storage.hiqlite.member_files import clear_membership
 from blixard.domain.clock import Clock
 from blixard.errors import BlixardError, ConfigError, Conflict
-from blixard.filesystem import check_local, sync_path, write_private
 from blixard.protocol.cluster import NodeAddresses
 from blixard.protocol.transport.connections import make_ssl_context
 from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, ShortHttpClient
+from blixard.system.filesystem import check_local, sync_path, write_private
 from blixard.telemetry import Logger
 
 EMPTY_PATH = "/peer/v1/empty/"

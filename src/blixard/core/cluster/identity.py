@@ -13,8 +13,8 @@ import msgspec
 
 from blixard.core.storage.hiqlite.settings import Member, NodeSettings, TlsFiles
 from blixard.errors import ConfigError, Conflict, StoreUnavailable
-from blixard.filesystem import make_private_directory, remove_group_access, write_private
 from blixard.protocol.cluster import NodeAddresses
+from blixard.system.filesystem import make_private_directory, remove_group_access, write_private
 
 FILE_NAME = "cluster.json"
 STORE_NAME = "store"

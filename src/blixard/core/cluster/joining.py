@@ -22,13 +22,13 @@ from blixard.core.storage.hiqlite.availability import require_binding
 from blixard.core.storage.sealing import KEY_FILE
 from blixard.domain.clock import Clock
 from blixard.errors import CallerError, ConfigError, Conflict, ServerUnreachable
-from blixard.filesystem import check_local, make_private_directory, write_private
 from blixard.protocol import routes
 from blixard.protocol.cluster import Greeting, JoinReply, JoinRequest, NodeAddresses
 from blixard.protocol.route import Route
 from blixard.protocol.transport.connections import NotTrusted
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, HttpReply, ShortHttpClient
+from blixard.system.filesystem import check_local, make_private_directory, write_private
 
 REQUEST_TIMEOUT = 30.0
 MAX_ATTEMPTS = 3

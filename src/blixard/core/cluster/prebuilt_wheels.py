@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from blixard.core.cluster.binding import PACKAGE
-from blixard.installation import choose_installer
+from blixard.system.installation import choose_installer
 
 MANIFEST = Path(__file__).with_name("store_wheels.json")
 LIBRARY = ".so"

@@ -15,7 +15,7 @@ from blixard.core.storage.database import Database
 from blixard.core.storage.free_pages import PAGE_BYTES, count_pages, release_pages
 from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import StoreFull
-from blixard.filesystem import count_inodes, is_full, translate_os_errors
+from blixard.system.filesystem import count_inodes, is_full, translate_os_errors
 from blixard.system.storage import allocate
 
 DEFAULT_RESERVE = 64 << 20

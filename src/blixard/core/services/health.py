@@ -10,7 +10,7 @@ from pathlib import Path
 from blixard.core.storage.database import Database
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.errors import StoreUnavailable
-from blixard.filesystem import translate_os_errors, write_private
+from blixard.system.filesystem import translate_os_errors, write_private
 
 CHECK_SECONDS = 5.0
 PROBE_NAME = "blixard.probe"

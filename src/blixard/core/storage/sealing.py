@@ -18,7 +18,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from blixard.errors import ConfigError
-from blixard.filesystem import is_exposed, make_private_directory, remove_group_access, write_private
+from blixard.system.filesystem import is_exposed, make_private_directory, remove_group_access, write_private
 from blixard.system.storage import sync_file
 
 KEY_BYTES = 32

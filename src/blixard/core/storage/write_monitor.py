@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from blixard.core.storage.files.free_space import DATABASE_BYTES, measure_free
-from blixard.filesystem import is_full
+from blixard.system.filesystem import is_full
 
 STALL_SECONDS = 5.0
 """How long a write may wait before it counts as failing."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from blixard.domain.artifact import OUTPUT, OUTPUT_VARIABLE
 from blixard.domain.job_io.report_line import REPORT_VARIABLE
-from blixard.platforms import IS_MACOS
+from blixard.system.platforms import IS_MACOS
 
 if TYPE_CHECKING:
     from blixard.execution.backends.contract import Execution

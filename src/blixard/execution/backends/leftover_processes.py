@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 
 from blixard.execution.backends.linux import pidfd_open, pidfd_wait
-from blixard.platforms import IS_MACOS
+from blixard.system.platforms import IS_MACOS
 from blixard.system.processes import POLL_SECONDS, poll_for_exit
 
 FINISH_SECONDS = 3.0

@@ -14,7 +14,7 @@ from blixard.domain.job_io.report_line import ToldLine, parse_report_line
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_REPORT_LINE_BYTES
 from blixard.errors import InvalidRequest
-from blixard.platforms import IS_MACOS
+from blixard.system.platforms import IS_MACOS
 
 MAX_COMPLAINTS = 10
 """Maximum number of warnings about invalid lines per attempt. The job continues regardless."""

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from blixard.platforms import IS_WINDOWS
+from blixard.system.platforms import IS_WINDOWS
 
 _INSTALLED = {"site-packages", "dist-packages"}
 """Directories of installed packages, which are not bundled."""

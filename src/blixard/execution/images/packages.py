@@ -23,7 +23,7 @@ from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import FILES
 from blixard.execution.images.uv_runner import UvRunner, needs_source_build
 from blixard.execution.images.vm_disks import GUEST_EXECUTABLE, GUEST_VERSION, move_environment_to_vm, open_system
-from blixard.filesystem import sync_file_system
+from blixard.system.filesystem import sync_file_system
 
 _WHEELS_ONLY = "a build with an index password installs only wheels, since a setup.py could read the password"
 

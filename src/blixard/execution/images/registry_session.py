@@ -29,7 +29,7 @@ from blixard.execution.backends.network.upstream_proxy import find_worker_proxy,
 from blixard.execution.backends.sandbox.host_forwarder import resolve
 from blixard.execution.images.docker_logins import IDENTITY_TOKEN_USER
 from blixard.execution.images.layout import MAX_DOCUMENT_BYTES, decode_document
-from blixard.local_peers import create_relay_socket
+from blixard.system.local_peers import create_relay_socket
 
 TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=15, sock_read=60)
 MAX_REDIRECTS = 10

@@ -16,8 +16,8 @@ import msgspec
 from blixard.domain.image import Image
 from blixard.errors import Conflict
 from blixard.execution.backends.files.workspace import remove_tree
-from blixard.filesystem import sync_file_system, sync_path, write_private
-from blixard.locks import FileLock
+from blixard.system.filesystem import sync_file_system, sync_path, write_private
+from blixard.system.locks import FileLock
 
 if sys.platform != "win32":  # Clients import this module, but take no locks.
     import fcntl

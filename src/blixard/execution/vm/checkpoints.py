@@ -11,11 +11,11 @@ import msgspec
 
 from blixard.domain.requirements import VmMode
 from blixard.errors import LimitExceeded
-from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.coordinator import VmCoordinator
 from blixard.execution.vm.lease import VmRequirements
 from blixard.execution.vm.messages import SnapshotVm, StartLease
 from blixard.execution.vm.policy import VmShape
+from blixard.system.threads import finish_in_thread
 
 MAX_SNAPSHOTS = 20
 

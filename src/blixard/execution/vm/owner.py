@@ -11,7 +11,7 @@ from pathlib import Path
 
 from blixard.errors import Conflict
 from blixard.execution.vm.hypervisor.contract import Hypervisor
-from blixard.locks import FileLock, is_free
+from blixard.system.locks import FileLock, is_free
 
 LOCK = "lock"
 CONTROL = "control.sock"

@@ -17,7 +17,7 @@ from blixard.errors import NotSupportedHere, Unavailable
 from blixard.execution.vm.hypervisor.confinement import FIRECRACKER, QEMU, find_vm_bubblewrap
 from blixard.execution.vm.image.debian import KEYRING
 from blixard.execution.vm.image.tools import ToolFailed, Tools, find_program
-from blixard.platforms import IS_MACOS
+from blixard.system.platforms import IS_MACOS
 
 MACHINE, PROCESSOR = "x86_64", "x86-64 processor"
 INSTALL_SECONDS = 900.0

@@ -18,7 +18,7 @@ from blixard.execution.vm.disks import NO_DISKS
 from blixard.execution.vm.hypervisor.contract import Hypervisor, Machine, MachineShape, Template
 from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.policy import VmShape
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -13,8 +13,8 @@ from pathlib import Path
 from blixard.domain.identifiers.ids import new_id
 from blixard.errors import Conflict
 from blixard.execution.backends.files.workspace import remove_short_link, remove_tree
-from blixard.locks import FileLock, is_free
-from blixard.platforms import IS_MACOS
+from blixard.system.locks import FileLock, is_free
+from blixard.system.platforms import IS_MACOS
 
 
 class WorkerHome:

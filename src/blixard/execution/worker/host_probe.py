@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from blixard.execution.worker.local_files import LocalFiles
-from blixard.upgrade_guard import OUTDATED, is_code_outdated
+from blixard.system.upgrade_guard import OUTDATED, is_code_outdated
 
 PROBE_BYTES = 256 * 1024
 HEALTHY_INTERVAL = 10.0

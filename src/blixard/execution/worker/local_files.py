@@ -22,8 +22,8 @@ from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.execution.worker.options import DEFAULT_CACHE_BYTES
 from blixard.execution.worker.trash import Trash, delete_paths
-from blixard.locks import FileLock
 from blixard.protocol.transport.threaded import Steps, hash_in_steps, run_steps
+from blixard.system.locks import FileLock
 
 MAX_ENTRIES = 10_000
 """Also limits the files that are empty or used in place, which do not count toward the size limit."""

@@ -13,7 +13,7 @@ from blixard.errors import BlixardError, CallerError, InvalidRequest
 from blixard.execution.backends.outcomes import TIMED_OUT_EXIT_CODE, TOO_DEEP
 from blixard.execution.worker.held import HeldAttempt
 from blixard.execution.worker.stream_buffer import StreamBuffer
-from blixard.upgrade_guard import OUTDATED
+from blixard.system.upgrade_guard import OUTDATED
 
 REPORT_REFUSED = "ReportRefused"
 

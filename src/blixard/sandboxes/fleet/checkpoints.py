@@ -29,12 +29,12 @@ from blixard.domain.text.quantities import format_size
 from blixard.domain.values.dependency_files import MAX_DEPENDENCY_BYTES
 from blixard.errors import BlobNotFound, LimitExceeded, StoreUnavailable, Unavailable
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
-from blixard.execution.threads import finish_in_thread
-from blixard.filesystem import translate_os_errors
 from blixard.sandboxes.fleet.file_index import Signature, get_signature, read_index, write_index
 from blixard.sandboxes.messages import TMP_ARCHIVE
 from blixard.sandboxes.records import LINKS, LOCK, RECORD, SOCKET_DIR, TEMP_SUFFIX, VM, WRITABLE
 from blixard.sandboxes.syncing import sync_tree
+from blixard.system.filesystem import translate_os_errors
+from blixard.system.threads import finish_in_thread
 
 CHUNK_BYTES = MIB
 BLOCK_BYTES = 4 * KIB

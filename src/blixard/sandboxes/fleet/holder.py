@@ -30,8 +30,6 @@ from blixard.errors import (
     Unavailable,
 )
 from blixard.execution.backends.files.workspace import remove_tree
-from blixard.filesystem import sync_path, translate_os_errors
-from blixard.garbage import reuse_large_blocks
 from blixard.protocol.boxes import DELETE_SANDBOX, PAUSE_SANDBOX, SANDBOX, CreateSandboxRequest
 from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
@@ -44,6 +42,8 @@ from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import CANCELLED, NO_MEMORY, PAUSE_ONE, SandboxRecord, format_expiry
 from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import SandboxRun
+from blixard.system.filesystem import sync_path, translate_os_errors
+from blixard.system.garbage import reuse_large_blocks
 
 RECONCILE_SECONDS = 10.0
 LEASE_CHECK_SECONDS = 2.0

@@ -16,7 +16,6 @@ import msgspec
 from blixard.domain.event import SandboxEvent
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.errors import BlixardError, SandboxNotFound, StoreFull, StoreUnavailable
-from blixard.filesystem import is_full
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.fleet.holder import RECONCILE_SECONDS, Holder
 from blixard.sandboxes.fleet.placement import LOCAL, has_path_grants
@@ -27,6 +26,7 @@ from blixard.sandboxes.host_calls import DRAIN, HostCall
 from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.run import FREE_SPACE_HINT
+from blixard.system.filesystem import is_full
 from blixard.telemetry import LogThrottle
 
 if TYPE_CHECKING:

@@ -18,8 +18,6 @@ from blixard.domain.rules.limits import MAX_SANDBOXES
 from blixard.domain.text.quantities import format_duration
 from blixard.domain.worker import RunEnd, RunStart
 from blixard.errors import ConfigError, Conflict, LimitExceeded, SandboxNotFound, StoreFull, Unavailable
-from blixard.filesystem import translate_os_errors
-from blixard.locks import is_free
 from blixard.protocol.boxes import WARNING_SECONDS, CreateSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.fleet.placement import LOCAL, FleetWorker, has_path_grants
 from blixard.sandboxes.records import (
@@ -32,6 +30,8 @@ from blixard.sandboxes.records import (
     quota_error,
     sandbox_ended_error,
 )
+from blixard.system.filesystem import translate_os_errors
+from blixard.system.locks import is_free
 
 if TYPE_CHECKING:
     from blixard.core.services.control_plane import ControlPlane

@@ -20,12 +20,12 @@ from blixard.domain.rules.namespaces import SharedGrants, is_default
 from blixard.domain.spec import get_effective_grants
 from blixard.domain.values.dependency_files import MAX_DEPENDENCY_BYTES
 from blixard.errors import BlixardError, LimitExceeded, OutcomeUnknown, StoreUnavailable
-from blixard.filesystem import write_private
 from blixard.protocol.transport.file_bodies import read_chunks
 from blixard.sandboxes.fleet.link import Link, Stream
 from blixard.sandboxes.fleet.worker_calls import PUT_BLOB, READ_BLOB, SIGNATURES, WorkerCalls
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.request import to_job_spec
+from blixard.system.filesystem import write_private
 from blixard.telemetry import LogThrottle
 
 P = ParamSpec("P")

@@ -18,8 +18,6 @@ from blixard.domain.requirements import Isolation
 from blixard.errors import BlixardError, ConfigError, Conflict, NotFound
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.processes.program_config import WorkerProgramConfig
-from blixard.filesystem import translate_os_errors, write_private
-from blixard.locks import FileLock
 from blixard.protocol import routes
 from blixard.protocol.route import STORE_HEADER
 from blixard.protocol.transport.connections import make_ssl_context
@@ -33,6 +31,8 @@ from blixard.sandboxes.fleet.placement import SandboxOffer
 from blixard.sandboxes.fleet.store import RemoteStore
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.host_calls import LOCK
+from blixard.system.filesystem import translate_os_errors, write_private
+from blixard.system.locks import FileLock
 
 DIRECTORY, SECRET = "worker-boxes", "holder.key"
 LOST_CONTACT = "the sandbox's worker lost contact with the server"

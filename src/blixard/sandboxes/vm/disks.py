@@ -10,8 +10,8 @@ import msgspec
 import blixard
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.backends.microvm.persistent import link_or_copy
-from blixard.filesystem import write_private
 from blixard.sandboxes.messages import ContextPython
+from blixard.system.filesystem import write_private
 
 _RECORD = "image.json"
 _DISKS = ("base", "layer", "files")

@@ -13,7 +13,6 @@ from blixard.errors import InvalidRequest, NotSupportedHere
 from blixard.execution.backends.contract import BackendSettings
 from blixard.execution.backends.microvm.persistent import STATE_DISK, copy_sparse, link_or_copy
 from blixard.execution.backends.microvm.plan import vm_memory_mb
-from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.hypervisor.saved import discard_suspended
 from blixard.execution.vm.service import VmService
 from blixard.sandboxes.copies import temporary_directory
@@ -25,6 +24,7 @@ from blixard.sandboxes.records import PROGRAMS, VM, SandboxRecord
 from blixard.sandboxes.run import SandboxRun
 from blixard.sandboxes.vm.disks import drop_image
 from blixard.sandboxes.vm.run import VmRun
+from blixard.system.threads import finish_in_thread
 
 
 class SandboxMachines:

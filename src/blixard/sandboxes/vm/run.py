@@ -29,7 +29,6 @@ from blixard.execution.backends.sandbox.plan import HOME, WORK
 from blixard.execution.vm.guest.protocol import VERSION
 from blixard.execution.vm.hypervisor.saved import is_suspended
 from blixard.execution.vm.manager import VmManager
-from blixard.filesystem import translate_os_errors, write_private
 from blixard.protocol.boxes import ProgramState
 from blixard.sandboxes import e2b, messages, records
 from blixard.sandboxes.cells import CellContexts, SavedContexts
@@ -38,6 +37,7 @@ from blixard.sandboxes.programs import SandboxProgram, SavedProgram
 from blixard.sandboxes.records import KILLED, PROGRAMS, VM, SandboxRecord
 from blixard.sandboxes.request import to_job_spec
 from blixard.sandboxes.run import REPLY_TIMEOUT_SECONDS, START_SECONDS, SandboxRun
+from blixard.system.filesystem import translate_os_errors, write_private
 
 OUTPUT = "output"
 """The file with the output of the programs in ``PROGRAMS``, one after another."""

@@ -13,9 +13,9 @@ from typing import TypeVar
 
 from blixard.domain.artifact import has_surrogates
 from blixard.domain.rules.limits import MAX_FILES_PER_REQUEST
-from blixard.platforms import IS_WINDOWS, to_posix
 from blixard.protocol.boxes import ArrangeFilesRequest
 from blixard.sdk.copying.rules import OUTER_LINKS, SPECIAL_FILES, name_error
+from blixard.system.platforms import IS_WINDOWS, to_posix
 
 T = TypeVar("T")
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from blixard.errors import InvalidRequest
-from blixard.platforms import IS_WINDOWS, check_download_name
 from blixard.protocol.boxes import FileView
 from blixard.sdk.copying.rules import OLD_PEER, OUTER_LINKS, SPECIAL_FILES, check_entry, confine_link, limit_mode
+from blixard.system.platforms import IS_WINDOWS, check_download_name
 
 
 class SavedTree:

@@ -18,7 +18,6 @@ from blixard.core.cluster.identity import ClusterIdentity, load_identity
 from blixard.core.services.control_plane import ControlPlane
 from blixard.domain.clock import Clock
 from blixard.errors import ConfigError, StoreDiverged, StoreUnavailable
-from blixard.platforms import require_linux
 from blixard.protocol import routes
 from blixard.protocol.system import Health
 from blixard.protocol.transport.node_transport import NODE_NAME
@@ -30,6 +29,7 @@ from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.http.response import Response, problem_response
 from blixard.server.api.http.uvicorn_check import check_uvicorn
 from blixard.server.api.operation import get_exchange
+from blixard.system.platforms import require_linux
 from blixard.telemetry import Logger, LogThrottle
 
 REOPEN_SECONDS = 5.0

@@ -14,10 +14,10 @@ import sys
 from collections.abc import Callable, Iterator
 
 from blixard.config.settings import Settings
-from blixard.garbage import limit_malloc_arenas, limit_malloc_thresholds, schedule_collections
 from blixard.server.api.metrics import disable_multiprocess_mode
 from blixard.server.api.server import BoundAddresses, Server
-from blixard.upgrade_guard import load_modules
+from blixard.system.garbage import limit_malloc_arenas, limit_malloc_thresholds, schedule_collections
+from blixard.system.upgrade_guard import load_modules
 
 logger = logging.getLogger(__name__)
 EXIT_STOPPED = 0

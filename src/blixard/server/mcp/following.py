@@ -13,12 +13,12 @@ from blixard.client.cells import CellReader
 from blixard.client.programs import check_output
 from blixard.domain.cell import CellError, CellEvent, Fresh, Shown
 from blixard.errors import BlixardError, LimitExceeded
-from blixard.platforms import REMOTE_SIGKILL
 from blixard.protocol.boxes import ProgramView
 from blixard.sdk.sandbox import Commands, Program
 from blixard.server.mcp.images import MAX_BYTES, MAX_IMAGES, Picture, fit_image, read_image
 from blixard.server.mcp.messages import Object, ToolCall, text_block
 from blixard.server.mcp.text import MAX_TEXT, truncate
+from blixard.system.platforms import REMOTE_SIGKILL
 
 POLL_SECONDS = 1.0
 """Interval at which a waiting call checks for cancellation."""

@@ -34,10 +34,10 @@ from blixard.domain.job import NewJob
 from blixard.domain.payload import CommandPayload
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError, ConfigError, Conflict, InvalidRequest, ServerUnreachable, StoreUnavailable
-from blixard.filesystem import make_private_directory
-from blixard.locks import FileLock
 from blixard.protocol.cluster import NodeAddresses
 from blixard.protocol.jobs import SubmitRequest
+from blixard.system.filesystem import make_private_directory
+from blixard.system.locks import FileLock
 from tests.cluster.addresses import pick_host
 from tests.unit.core.cluster.identities import make_identity
 

@@ -20,7 +20,7 @@ from blixard.core.cluster.identity import (
 )
 from blixard.core.storage.hiqlite.settings import Member, TlsFiles, check_settings
 from blixard.errors import ConfigError, Conflict, StoreUnavailable
-from blixard.filesystem import write_private
+from blixard.system.filesystem import write_private
 from tests.unit.core.cluster.identities import make_identity
 
 

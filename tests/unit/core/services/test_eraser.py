@@ -8,7 +8,7 @@ from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.errors import Conflict
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 from tests.migrated_store import prepare_data_dir
 
 USED, UNUSED = "a" * 64, "b" * 64

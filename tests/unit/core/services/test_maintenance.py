@@ -23,9 +23,9 @@ from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.errors import StoreFull
-from blixard.locks import FileLock
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
+from blixard.system.locks import FileLock
 from blixard.testing.clock import FakeClock
 from blixard.testing.storage import memory_database
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, submit

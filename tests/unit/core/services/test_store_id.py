@@ -55,7 +55,7 @@ def test_a_reused_inode_gets_a_new_id(data, tmp_path):
 
 
 def test_a_full_disk_postpones_the_id(data):
-    with mock.patch("blixard.filesystem.sync_file", side_effect=OSError(errno.ENOSPC, "full")):
+    with mock.patch("blixard.system.filesystem.sync_file", side_effect=OSError(errno.ENOSPC, "full")):
         assert find_store_id(data) is None
     assert find_store_id(data) is not None
 

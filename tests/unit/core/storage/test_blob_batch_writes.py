@@ -33,7 +33,7 @@ def events(monkeypatch):
         replace(source, target)
 
     monkeypatch.setattr("blixard.core.storage.files.temp_blob.sync_file", sync)
-    monkeypatch.setattr("blixard.filesystem.sync_file", sync)
+    monkeypatch.setattr("blixard.system.filesystem.sync_file", sync)
     monkeypatch.setattr(os, "replace", rename)
     return recorded
 

@@ -7,7 +7,6 @@ import shutil
 import apsw
 import pytest
 
-from blixard import filesystem
 from blixard.config import AppConfig
 from blixard.core.storage.recovery.backup import make_backup, restore_backup
 from blixard.core.storage.recovery.compaction import compact_database
@@ -17,6 +16,7 @@ from blixard.errors import EventsGone, StoreFull
 from blixard.infrastructure import ProductionInfrastructureFactory
 from blixard.protocol.events import EventFilter
 from blixard.protocol.schedules import PutScheduleRequest
+from blixard.system import filesystem
 from tests.conformance.services.worker import NAMESPACE, make_spec, submit
 from tests.migrated_store import prepare_data_dir
 from tests.support.webhooks import add

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from blixard.errors import ConfigError, StoreUnavailable
-from blixard.filesystem import (
+from blixard.system.filesystem import (
     LOCAL_FUSE_TYPES,
     NETWORK_TYPES,
     check_local,

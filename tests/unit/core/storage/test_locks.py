@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from blixard.locks import FileLock, is_free
+from blixard.system.locks import FileLock, is_free
 
 
 def test_who_looks_at_the_same_time_is_not_taken_for_the_holder(

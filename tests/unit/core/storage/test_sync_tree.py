@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from blixard import filesystem
+from blixard.system import filesystem
 
 
 def test_what_a_vanished_file_was_written_into_is_synced_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

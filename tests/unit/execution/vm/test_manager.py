@@ -27,7 +27,7 @@ from blixard.execution.vm.coordinator import CoordinatorPhase
 from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.lease import VmLease, VmRequirements
 from blixard.execution.vm.owner import LOCK
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 from tests.seeds import seeded
 from tests.unit.execution.vm.rig import Rig, make_config, need, running, service
 from tests.waiting import PATIENCE

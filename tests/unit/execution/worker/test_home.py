@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from blixard.execution.worker.home import WorkerHome, remove_leftovers
-from blixard.locks import is_free
+from blixard.system.locks import is_free
 
 NOBODY = 65534
 

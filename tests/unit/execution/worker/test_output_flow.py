@@ -12,7 +12,7 @@ from blixard.domain.rules.limits import KIB
 from blixard.execution.backends.contract import OutputStream
 from blixard.execution.worker.log_shipper import MAX_CALL_BYTES, LogShipper
 from blixard.execution.worker.standard_input import open_input
-from blixard.platforms import IS_LINUX
+from blixard.system.platforms import IS_LINUX
 from tests.unit.execution.worker.fakes import FakeGateway
 from tests.waiting import PATIENCE
 

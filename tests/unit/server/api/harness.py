@@ -13,7 +13,6 @@ import httpx
 from blixard.core.services.control_plane import ControlPlane, ControlPlaneConfig, build_control_plane
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
-from blixard.local_peers import PeerKind
 from blixard.server.api.application import create_application
 from blixard.server.api.auth.access import Authenticator
 from blixard.server.api.auth.authority import AuthorityWatch
@@ -22,6 +21,7 @@ from blixard.server.api.http.asgi import HTTPScope, Receive, Send
 from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.metrics import ApiMetrics
 from blixard.server.api.operation import ApiContext
+from blixard.system.local_peers import PeerKind
 from blixard.testing.storage import memory_database
 from tests.support import path_keys
 

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from blixard.core.storage.database import Statement
-from blixard.local_peers import PeerKind
 from blixard.protocol.events import StreamEvent
 from blixard.server.api import events
+from blixard.system.local_peers import PeerKind
 from tests.unit.server.api.harness import Api
 from tests.waiting import PATIENCE
 

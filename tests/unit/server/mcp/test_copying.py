@@ -9,13 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from blixard.errors import Conflict, Forbidden, InvalidRequest, LimitExceeded
-from blixard.platforms import IS_LINUX
 from blixard.server.mcp import sandbox_files
 from blixard.server.mcp.copying import copy_out, host_files, record
 from blixard.server.mcp.copying.copy_in import copy_in
 from blixard.server.mcp.copying.exclusion import is_excluded
 from blixard.server.mcp.copying.private_files import PrivateFiles
 from blixard.server.mcp.copying.record_store import RecordStore
+from blixard.system.platforms import IS_LINUX
 from tests.support.host import run_as_ordinary_user
 from tests.unit.server.mcp.local_sandbox import Project, put, read_tree
 

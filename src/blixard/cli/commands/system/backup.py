@@ -13,7 +13,7 @@ from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.text.quantities import plural
 from blixard.errors import ConfigError
-from blixard.local_paths import check_not_on_host
+from blixard.system.local_paths import check_not_on_host
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings

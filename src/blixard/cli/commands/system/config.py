@@ -16,7 +16,7 @@ from blixard.config.locations import OWN_FILE
 from blixard.config.recorded import list_unset_retentions
 from blixard.config.settings import Settings
 from blixard.errors import BlixardError
-from blixard.platforms import IS_WINDOWS
+from blixard.system.platforms import IS_WINDOWS
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Show settings and their sources.")

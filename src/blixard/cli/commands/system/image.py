@@ -17,7 +17,7 @@ from blixard.domain.rules.limits import MIB
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.execution.vm.image.spec import DEFAULT_NAME, DEFAULT_SUITE, GUEST_PYTHON
-from blixard.platforms import require_linux
+from blixard.system.platforms import require_linux
 
 if TYPE_CHECKING:
     from blixard.execution.vm.image.spec import ImageSpec

@@ -11,8 +11,8 @@ from blixard.cli.output import note, print_json, print_line, print_table, prompt
 from blixard.cli.parsing.grammar import CommandGroup, Context, examples, option
 from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import InvalidRequest, StoreUnavailable
-from blixard.installation import uninstall_command
-from blixard.platforms import IS_WINDOWS, require_unix
+from blixard.system.installation import uninstall_command
+from blixard.system.platforms import IS_WINDOWS, require_unix
 
 if not IS_WINDOWS:
     from blixard.cli.local_data import LocalData, check_unused, find_local_data, remove

@@ -19,8 +19,8 @@ from blixard.client.async_client import AsyncClient
 from blixard.config.logins import logins_file, read_logins, split_addresses
 from blixard.core.services.teams.tokens import new_secret
 from blixard.errors import BlixardError, ConfigError, InvalidRequest, Unauthenticated
-from blixard.filesystem import write_private
 from blixard.protocol.sign_ins import SignInState
+from blixard.system.filesystem import write_private
 
 app = CommandGroup()
 POLL_SECONDS = 2.0

@@ -99,8 +99,8 @@ def generate(
     ] = None,
 ) -> int:
     from blixard.core.services.teams.tokens import new_secret
-    from blixard.filesystem import write_private
     from blixard.protocol.transport.token_file import read_token_file
+    from blixard.system.filesystem import write_private
 
     if not file:
         print_line(new_secret())

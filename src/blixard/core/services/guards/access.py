@@ -9,7 +9,7 @@ from pathlib import Path
 
 from blixard.core.storage.sealing import KEY_FILE
 from blixard.errors import StoreUnavailable
-from blixard.platforms import IS_MACOS
+from blixard.system.platforms import IS_MACOS
 
 _SHARD = "[0-9a-f][0-9a-f]"
 _WRITTEN = (

@@ -20,8 +20,8 @@ from blixard.core.services.guards.pruning_delay import DELAY, PruningDelay
 from blixard.core.services.views import to_datetime
 from blixard.domain.text.quantities import format_duration
 from blixard.errors import BlixardError, ConfigError, StoreFull
-from blixard.platforms import IS_MACOS
 from blixard.protocol.troubles import CLOCK_JUMPED, Trouble
+from blixard.system.platforms import IS_MACOS
 from blixard.telemetry import Logger, LogThrottle
 
 _HOW_TO_SET = "in System Settings" if IS_MACOS else "with `timedatectl set-ntp true`"

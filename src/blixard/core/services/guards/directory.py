@@ -10,8 +10,8 @@ from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.storage.database import Database, FileDatabase, MarkedDatabase
 from blixard.core.storage.sqlite.lost_wal import LOSS, REMEDY, has_lost_writes
 from blixard.errors import StoreUnavailable
-from blixard.held_files import HeldFiles
 from blixard.protocol.troubles import WRITES_LOST, Trouble
+from blixard.system.held_files import HeldFiles
 
 CHECK_SECONDS = 1.0
 

@@ -13,7 +13,7 @@ from blixard.core.services.cluster import ClusterService
 from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.services.guards.store_id import DATABASE
 from blixard.errors import Conflict, StoreUnavailable
-from blixard.filesystem import translate_os_errors, write_private
+from blixard.system.filesystem import translate_os_errors, write_private
 
 MARKER = "blixard.owner"
 """Holds the ID of the first store that used the directory through a link or mount."""

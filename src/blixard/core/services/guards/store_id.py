@@ -12,7 +12,7 @@ import os
 import secrets
 from pathlib import Path
 
-from blixard.filesystem import identify_file, write_private
+from blixard.system.filesystem import identify_file, write_private
 
 SEED_FILE = "store.id"
 DATABASE = "blixard.db"

@@ -49,7 +49,7 @@ from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.worker import APP_LABEL, SessionState, WorkerSession
 from blixard.protocol.jobs import Reason, WhyView
 from blixard.protocol.troubles import CLOCK_JUMPED, DOWNLOAD_STUCK, FUNCTION_PAUSED, KEY_MISSING, STORE_PAUSED
-from blixard.upgrade_guard import OUTDATED
+from blixard.system.upgrade_guard import OUTDATED
 
 MAX_WORKERS_SHOWN = 10
 MAX_HOLDERS_SHOWN = 5

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from blixard.core.storage.repositories.placement import PlacementRepository
-from blixard.locks import is_free
+from blixard.system.locks import is_free
 
 
 class Adopter:

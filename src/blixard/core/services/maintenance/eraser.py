@@ -11,7 +11,7 @@ from blixard.core.storage.database import ErasingDatabase
 from blixard.core.storage.files.worker_caches import delete_entries, list_caches, list_entries
 from blixard.core.storage.litestream import is_replicated
 from blixard.errors import Conflict
-from blixard.filesystem import translate_os_errors
+from blixard.system.filesystem import translate_os_errors
 
 
 async def erase_copies(core: Core) -> dict[str, int]:

@@ -22,7 +22,7 @@ from blixard.core.services.maintenance.rescuer import Rescuer
 from blixard.core.services.maintenance.webhook_sender import WebhookSender
 from blixard.domain.clock import Clock
 from blixard.errors import Conflict, Unavailable
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 from blixard.telemetry import Logger, LogThrottle
 
 MIN_SLEEP_SECONDS = 0.02

@@ -14,7 +14,7 @@ from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import LOCAL_SESSION
 from blixard.domain.worker import SessionState
 from blixard.errors import StoreUnavailable
-from blixard.locks import boot_id, is_free
+from blixard.system.locks import boot_id, is_free
 
 RENEWAL_FRACTION = 1 / 6
 """Minimum time between stored renewals, as a fraction of the lease. The rescuer waits this much longer."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from blixard.core.storage.repositories.placement import PlacementRepository
 from blixard.core.storage.repositories.sessions import SessionRepository
-from blixard.locks import find_free
+from blixard.system.locks import find_free
 
 
 class Sweeper:

@@ -11,7 +11,7 @@ from pathlib import Path
 from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, MIB
 from blixard.domain.text.quantities import format_sizes
 from blixard.errors import StoreFull
-from blixard.filesystem import translate_os_errors
+from blixard.system.filesystem import translate_os_errors
 
 DATABASE_BYTES = 64 * MIB
 """A blob above ``LARGE_ARTIFACT_BYTES`` must leave this much of the disk to the database."""

@@ -19,9 +19,9 @@ from blixard.core.storage.files.free_space import DATABASE_BYTES, measure_free
 from blixard.core.storage.write_monitor import RENEWAL, WriteMonitor
 from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, MIB
 from blixard.errors import InvalidRequest, LimitExceeded
-from blixard.filesystem import make_private_directory, sync_path, translate_os_errors, write_all
 from blixard.protocol.transport.progress import restart_file
 from blixard.protocol.transport.threaded import STEP_BYTES, Steps, ThreadedSink, run_steps
+from blixard.system.filesystem import make_private_directory, sync_path, translate_os_errors, write_all
 from blixard.system.storage import start_writing, sync_file
 
 WRITE_BACK_BYTES = 8 * MIB

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.locks import is_free
+from blixard.system.locks import is_free
 
 _DIGEST = re.compile("[0-9a-f]{64}")
 

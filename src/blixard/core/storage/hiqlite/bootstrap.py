@@ -28,7 +28,7 @@ from blixard.core.storage.sqlite.commits import drain_intake, omit_local_sandbox
 from blixard.core.storage.sqlite.copy_check import CopyCheck
 from blixard.domain.text.quantities import format_sizes
 from blixard.errors import ConfigError, StoreFull, StoreUnavailable
-from blixard.filesystem import sync_tree
+from blixard.system.filesystem import sync_tree
 
 ENTRIES_UNTIL_SNAPSHOT = 8
 POLL_SECONDS = 0.05

@@ -19,8 +19,8 @@ import apsw
 
 from blixard.core.storage.hiqlite.disk import DATABASE, find_snapshot
 from blixard.errors import StoreUnavailable
-from blixard.filesystem import sync_path, sync_tree
-from blixard.locks import boot_id, is_free
+from blixard.system.filesystem import sync_path, sync_tree
+from blixard.system.locks import boot_id, is_free
 
 _STATE = "state_machine"
 _LOCKS = ("logs/lock.hql", f"{_STATE}/lock")

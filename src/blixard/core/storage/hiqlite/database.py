@@ -47,8 +47,8 @@ from blixard.core.storage.sqlite.wal_erasure import READER_MILLISECONDS, repeat_
 from blixard.core.storage.watch import ChangeWatch
 from blixard.domain.text.quantities import format_sizes
 from blixard.errors import BlixardError, Conflict, InternalError, StoreFull, StoreUnavailable
-from blixard.filesystem import check_local, make_private_directory
-from blixard.held_files import lost_file_error
+from blixard.system.filesystem import check_local, make_private_directory
+from blixard.system.held_files import lost_file_error
 
 if TYPE_CHECKING:
     from blixard_hiqlite import Settings, Status

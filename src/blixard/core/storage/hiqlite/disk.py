@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from blixard.core.storage.hiqlite.settings import LOG_FILE_BYTES
-from blixard.held_files import HeldFiles, lost_file_error
+from blixard.system.held_files import HeldFiles, lost_file_error
 
 LOG_BYTES = 2 * LOG_FILE_BYTES
 """Free space that a running node needs for its log."""

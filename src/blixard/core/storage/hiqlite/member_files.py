@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from blixard.core.storage.hiqlite.settings import NodeSettings
-from blixard.filesystem import sync_path, write_private
+from blixard.system.filesystem import sync_path, write_private
 
 MEMBER_MARKER = "member"
 """The file in the store that names the member which owns the log. Releases before 0.8 left it empty."""

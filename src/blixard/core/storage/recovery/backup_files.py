@@ -19,8 +19,8 @@ from blixard.core.storage.files.logs import LocalLogStore, LogKey, check_log
 from blixard.domain.identifiers.ids import RUNS_NAMESPACE
 from blixard.domain.job_io.standard_input import INPUT_LOG
 from blixard.errors import BlobNotFound, InvalidRequest
-from blixard.filesystem import make_private_directory, sync_file_system, sync_path, sync_tree
 from blixard.protocol.transport.file_bodies import hash_file
+from blixard.system.filesystem import make_private_directory, sync_file_system, sync_path, sync_tree
 
 MAX_FSYNCS = 100
 """More logs are synced with their whole file system, which is much faster."""

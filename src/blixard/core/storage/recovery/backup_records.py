@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import msgspec
 
-from blixard.filesystem import write_private
+from blixard.system.filesystem import write_private
 
 LAST_BACKUP = "backup.time"
 """Holds the time of the last complete backup, in microseconds."""

@@ -32,7 +32,7 @@ from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake
 from blixard.core.storage.sqlite.existing import open_existing
 from blixard.core.storage.sqlite.wal import check_wal
 from blixard.errors import ConfigError, InvalidRequest, StoreFull, StoreUnavailable, is_disk_full
-from blixard.filesystem import sync_path, sync_tree
+from blixard.system.filesystem import sync_path, sync_tree
 
 _RECOUNT = """
 DELETE FROM class_counts;

@@ -29,8 +29,8 @@ from blixard.core.storage.recovery.backup import (
 from blixard.core.storage.recovery.backup_records import SERIES, read_record, write_record
 from blixard.core.storage.sqlite.existing import MANIFEST, MANIFEST_CHECKSUM
 from blixard.errors import Conflict, StoreDamaged
-from blixard.filesystem import sync_path, translate_os_errors
-from blixard.platforms import FINDER_FILE
+from blixard.system.filesystem import sync_path, translate_os_errors
+from blixard.system.platforms import FINDER_FILE
 
 MAX_NAMES = 10_000
 """Bounds the list, which keeps the names of absent backups because their volume may only be unmounted."""

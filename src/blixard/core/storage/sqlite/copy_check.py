@@ -16,7 +16,7 @@ import apsw
 
 from blixard.core.storage.database import Statement
 from blixard.core.storage.sqlite.existing import is_unopened_backup
-from blixard.filesystem import identify_file, is_same_file
+from blixard.system.filesystem import identify_file, is_same_file
 
 DATABASE_FILE = "database_file"
 """The name of the store fact with the identity of the file in which the store was last opened."""

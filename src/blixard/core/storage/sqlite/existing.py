@@ -11,8 +11,8 @@ import apsw
 import msgspec
 
 from blixard.errors import ConfigError, StoreUnavailable
-from blixard.filesystem import identify_file
-from blixard.platforms import IS_MACOS
+from blixard.system.filesystem import identify_file
+from blixard.system.platforms import IS_MACOS
 
 _log = logging.getLogger(__name__)
 PAGE = 4096

@@ -18,8 +18,8 @@ from blixard.core.storage.sqlite.existing import PAGE, get_file_size
 from blixard.core.storage.sqlite.lost_wal import mark_in_use, mark_lost, unmark_in_use
 from blixard.core.storage.sqlite.presence import HEADER_BYTES, UsageLock
 from blixard.errors import StoreUnavailable
-from blixard.filesystem import translate_os_errors
-from blixard.held_files import HeldFiles, lost_file_error
+from blixard.system.filesystem import translate_os_errors
+from blixard.system.held_files import HeldFiles, lost_file_error
 
 _log = logging.getLogger(__name__)
 _JOURNAL_MODE = slice(18, 20)

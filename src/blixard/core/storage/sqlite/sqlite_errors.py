@@ -17,7 +17,7 @@ from blixard.errors import (
     StoreFull,
     StoreUnavailable,
 )
-from blixard.filesystem import is_full
+from blixard.system.filesystem import is_full
 
 STORE_BROKEN = (
     apsw.FullError,

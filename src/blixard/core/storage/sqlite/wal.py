@@ -6,7 +6,7 @@ import struct
 import sys
 from pathlib import Path
 
-from blixard.filesystem import translate_os_errors
+from blixard.system.filesystem import translate_os_errors
 
 _HEADER = struct.Struct(">8I")
 """Magic number, version, page size, checkpoint, two salts, two checksums."""

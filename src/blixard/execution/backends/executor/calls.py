@@ -398,7 +398,7 @@ def _missing_module_hint(error: ModuleNotFoundError, name: str, root: str | None
     # Check a subdirectory, since the mount point exists in every sandbox.
     if os.path.isdir("/run/blixard/image/runtime"):
         return f"if it is a library, add its package to the job's image: {add}; {own}"
-    from blixard.installation import install_command  # Imported lazily: only this hint needs it.
+    from blixard.system.installation import install_command  # Imported lazily: only this hint needs it.
 
     return (
         f"if it is a library, add its package with {add}, or install it for the Python that ran the job: "

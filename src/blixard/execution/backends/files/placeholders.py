@@ -22,8 +22,8 @@ from collections.abc import Iterable
 from blixard.execution.backends import linux
 from blixard.execution.backends.sandbox import kernel
 from blixard.execution.backends.zygote.messages import Placeholder
-from blixard.platforms import IS_MACOS
 from blixard.system.descriptors import O_PATH
+from blixard.system.platforms import IS_MACOS
 
 _FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _PARENT = O_PATH | os.O_DIRECTORY | os.O_CLOEXEC

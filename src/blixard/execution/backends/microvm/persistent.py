@@ -19,7 +19,6 @@ from blixard.execution.backends.microvm.backend import run_setup_job
 from blixard.execution.backends.microvm.plan import plan_job
 from blixard.execution.backends.microvm.relay import GuestConnection, Relay, start_relay
 from blixard.execution.backends.sandbox.host_forwarder import copy_stream
-from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.disks import VmDisks
 from blixard.execution.vm.hypervisor.guest_memory import copy_data
 from blixard.execution.vm.hypervisor.saved import discard_suspended
@@ -27,7 +26,8 @@ from blixard.execution.vm.image.ext4 import create_empty_disk
 from blixard.execution.vm.lease import VmRequirements
 from blixard.execution.vm.manager import VmManager
 from blixard.execution.vm.pool import Lease
-from blixard.filesystem import sync_path
+from blixard.system.filesystem import sync_path
+from blixard.system.threads import finish_in_thread
 
 STATE_DISK, SYSTEM_DISK = "state.ext4", "system.ext4"
 FIRST_SYSTEM_DISK = "first-system.ext4"

@@ -37,7 +37,6 @@ from blixard.execution.backends.runner import MAX_UNSENT_REPLIES
 from blixard.execution.backends.task_backend import TaskAttempt, TaskRunner
 from blixard.execution.backends.wasm.messages import CompileReport, RunReport, decode_report
 from blixard.execution.backends.zygote.messages import SpawnFailed, decode_failure
-from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.agent_link import GuestChannel, GuestExit
 from blixard.execution.vm.guest.protocol import (
     MAX_PACKET_BYTES,
@@ -48,6 +47,7 @@ from blixard.execution.vm.guest.protocol import (
     encode_packet,
 )
 from blixard.execution.vm.lease import VmLease
+from blixard.system.threads import finish_in_thread
 
 KILL_SECONDS = 30.0
 """Timeout for the guest to kill a job or to clean up after it."""

@@ -19,7 +19,7 @@ import msgspec
 
 from blixard.domain.network.host import KEY_SUFFIX, Host, IpAddress, parse_host
 from blixard.domain.rules.limits import MAX_HEADER_BYTES
-from blixard.local_peers import create_relay_socket
+from blixard.system.local_peers import create_relay_socket
 
 if TYPE_CHECKING:
     from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientSession, ClientWebSocketResponse, web

@@ -23,7 +23,7 @@ from blixard.domain.network.offline import PROXY_NOTICE
 from blixard.execution.backends.network.key_gateway import KeyGateway
 from blixard.execution.backends.network.upstream_proxy import find_worker_proxy, open_tunnel, order_routes
 from blixard.execution.backends.sandbox.plan import SandboxListener
-from blixard.local_peers import create_relay_socket
+from blixard.system.local_peers import create_relay_socket
 
 MAX_CONNECTIONS = 128
 """Maximum number of concurrent connections per job. Further connections are closed immediately."""

@@ -25,7 +25,7 @@ from blixard.execution.backends.sandbox.probe import (
     try_plan,
 )
 from blixard.launch import module_command
-from blixard.platforms import IS_MACOS
+from blixard.system.platforms import IS_MACOS
 
 MAX_COMPILED_BYTES = 1024 * MIB
 """Size limit for the files that the compiler writes."""

@@ -10,8 +10,8 @@ import signal
 from collections.abc import Iterable
 
 from blixard.execution.backends.sandbox import kernel
-from blixard.platforms import IS_MACOS
 from blixard.system.descriptors import count_unread
+from blixard.system.platforms import IS_MACOS
 from blixard.system.processes import list_descendants
 from blixard.system.sessions import SessionTree
 

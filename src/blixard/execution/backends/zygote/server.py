@@ -49,9 +49,9 @@ from blixard.execution.backends.zygote.messages import (
 )
 from blixard.execution.backends.zygote.sandboxes import supervise_sandboxes
 from blixard.execution.backends.zygote.session_supervisor import create_supervisor
-from blixard.platforms import IS_MACOS
 from blixard.system.descriptors import open_nonblocking_pipe
 from blixard.system.packet_socket import LOSES_SOCKETS_IN_TRANSIT, adopt_socket, create_socket_pair
+from blixard.system.platforms import IS_MACOS
 from blixard.system.processes import list_children
 
 PRELOADED = (

@@ -7,7 +7,7 @@ import contextlib
 from blixard.execution.backends.sandbox.identity import OwnerMaps
 from blixard.execution.backends.zygote.messages import Launch, Role, SpawnFailed
 from blixard.execution.backends.zygote.supervisor import OUTPUT_DESCRIPTOR, NotStartedError, Supervisor
-from blixard.platforms import IS_MACOS
+from blixard.system.platforms import IS_MACOS
 from blixard.system.sessions import SessionGuard, SessionTree
 
 

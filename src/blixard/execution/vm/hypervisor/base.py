@@ -19,7 +19,6 @@ import msgspec
 from blixard.errors import MachineLost, NotFound, NotSupportedHere, StoreUnavailable
 from blixard.execution.backends.findings import ProbeCache, file_stamp
 from blixard.execution.backends.sandbox.known_host import fingerprint
-from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.disks import NO_DISKS, VmDisks
 from blixard.execution.vm.hypervisor.accelerator import describe_cpu, describe_host
 from blixard.execution.vm.hypervisor.confinement import Confinement, Program
@@ -47,7 +46,8 @@ from blixard.execution.vm.hypervisor.saved import (
 )
 from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.image.manifest import sync
-from blixard.filesystem import translate_os_errors
+from blixard.system.filesystem import translate_os_errors
+from blixard.system.threads import finish_in_thread
 
 SECTOR = 512
 TRIAL_MEMORY_MB = 16

@@ -15,7 +15,6 @@ import httptools
 import msgspec
 
 from blixard.errors import MachineLost, NotSupportedHere
-from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.guest.protocol import VSOCK_HANDSHAKE, VSOCK_PORT
 from blixard.execution.vm.hypervisor.confinement import LINKS, SOCKETS, find_child
 from blixard.execution.vm.hypervisor.firecracker_versions import recommend_version
@@ -29,6 +28,7 @@ from blixard.execution.vm.hypervisor.machine import (
     MonitorLost,
 )
 from blixard.execution.vm.hypervisor.saved import MAX_STATE_BYTES
+from blixard.system.threads import finish_in_thread
 
 API_PATH, VSOCK_PATH = f"{SOCKETS}/api", f"{SOCKETS}/vsock"
 MAX_RESPONSE_BYTES = 64 * 1024

@@ -22,7 +22,7 @@ from blixard.execution.vm.hypervisor.contract import Accelerator, MachineShape
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory
 from blixard.execution.vm.hypervisor.orphans import LOCK
 from blixard.execution.vm.image.manifest import READ_ONLY
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 
 PLACEHOLDER_BYTES = 4096
 CONNECTIONS_PER_OPEN_FILE = 4

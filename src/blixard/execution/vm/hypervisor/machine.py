@@ -19,11 +19,11 @@ from typing import TypeVar
 
 from blixard.errors import MachineLost
 from blixard.execution.backends import linux
-from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.guest.protocol import INBOX_BYTES
 from blixard.execution.vm.hypervisor.confinement import kill_group
 from blixard.execution.vm.hypervisor.launch import MachineFiles, MachineLaunch
 from blixard.execution.vm.hypervisor.trimming import TRIM_INTERVAL, MemoryTrimmer
+from blixard.system.threads import finish_in_thread
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ import signal
 from pathlib import Path
 
 from blixard.execution.backends import linux
-from blixard.locks import is_free
+from blixard.system.locks import is_free
 
 LOCK = "lock"
 EXIT_TIMEOUT = 10.0

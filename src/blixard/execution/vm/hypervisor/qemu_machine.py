@@ -9,7 +9,6 @@ import socket
 import subprocess
 
 from blixard.errors import MachineLost
-from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.hypervisor.confinement import find_child
 from blixard.execution.vm.hypervisor.definition import Attachments, BootSource, build_arguments
 from blixard.execution.vm.hypervisor.guest_memory import free_zero_chunks
@@ -17,6 +16,7 @@ from blixard.execution.vm.hypervisor.launch import MachineFiles, MachineLaunch
 from blixard.execution.vm.hypervisor.machine import SAVE_TIMEOUT, ConfinedMachine, destroy_on_error
 from blixard.execution.vm.hypervisor.monitor import Monitor
 from blixard.execution.vm.hypervisor.saved import MAX_STATE_BYTES
+from blixard.system.threads import finish_in_thread
 
 _STATE = "state"
 _UNBOUNDED = 1 << 40

@@ -30,7 +30,7 @@ from blixard.execution.vm.hypervisor.guest_memory import (
 )
 from blixard.execution.vm.hypervisor.trimming import MemoryTrimmer
 from blixard.execution.vm.image.manifest import sync
-from blixard.locks import FileLock, is_free
+from blixard.system.locks import FileLock, is_free
 
 FORMAT = 2
 MEMORY, STATE, MANIFEST = "memory", "state", "manifest.json"

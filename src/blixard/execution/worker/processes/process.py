@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from typing import cast
 
 from blixard.execution.backends import linux
-from blixard.greenlets import unpatched, uses_gevent
-from blixard.platforms import IS_MACOS
+from blixard.system.greenlets import unpatched, uses_gevent
+from blixard.system.platforms import IS_MACOS
 
 TAIL_BYTES = 8192
 EXIT_POLL_SECONDS = 0.05

@@ -22,7 +22,7 @@ import msgspec
 from blixard.domain.network.address import is_loopback
 from blixard.domain.person import BegunSignIn, KnownPerson
 from blixard.errors import ConfigError, LoginFailed, Unavailable
-from blixard.filesystem import is_exposed
+from blixard.system.filesystem import is_exposed
 
 if TYPE_CHECKING:
     from blixard.config.settings import LoginSettings

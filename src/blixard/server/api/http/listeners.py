@@ -15,10 +15,10 @@ from pathlib import Path
 import uvicorn
 
 from blixard.errors import ConfigError
-from blixard.platforms import IS_MACOS
 from blixard.server.api.http.asgi import Application
 from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.connection import HttpConnection, ListenerState
+from blixard.system.platforms import IS_MACOS
 from blixard.system.unix_sockets import socket_address
 
 BACKLOG = 2048

@@ -7,7 +7,7 @@ import re
 import uvicorn
 
 from blixard.errors import ConfigError
-from blixard.installation import install_command
+from blixard.system.installation import install_command
 
 TESTED_VERSION = "0.59.1"
 INSTALLED_VERSION: str = getattr(uvicorn, "__version__", "(unknown version)")

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from blixard.filesystem import write_all
 from blixard.protocol.transport.file_bodies import hash_file
 from blixard.sdk.copying.rules import limit_mode
 from blixard.server.mcp.copying.record import ABSENT, DIRECTORY, OBSTACLE, Version
+from blixard.system.filesystem import write_all
 
 
 def resolve(path: Path) -> Path:

@@ -13,11 +13,11 @@ import msgspec
 
 from blixard.domain.identifiers.ids import check_id
 from blixard.errors import BlixardError, ConfigError, Conflict, InvalidRequest, NotFound, StoreUnavailable
-from blixard.filesystem import make_private_directory, write_private
-from blixard.locks import FileLock
-from blixard.platforms import IS_WINDOWS
 from blixard.server.mcp.copying.record import CopyRecord
 from blixard.server.mcp.sandbox_files import SandboxFiles
+from blixard.system.filesystem import make_private_directory, write_private
+from blixard.system.locks import FileLock
+from blixard.system.platforms import IS_WINDOWS
 
 SERIAL_FILE = "~/.blixard-copies"
 """Holds the record's serial number in the sandbox. A lower number reveals a rollback by any client."""

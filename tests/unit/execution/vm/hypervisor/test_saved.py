@@ -30,7 +30,7 @@ from blixard.execution.vm.hypervisor.saved import (
     remove_leftovers,
     write_template,
 )
-from blixard.locks import FileLock
+from blixard.system.locks import FileLock
 from tests.support.host import needs
 
 MB = 8

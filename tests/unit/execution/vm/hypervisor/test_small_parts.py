@@ -30,7 +30,7 @@ from blixard.execution.vm.hypervisor.host_memory import (
 )
 from blixard.execution.vm.hypervisor.machine import MAX_TAIL_BYTES, OutputTail, describe_exit_status
 from blixard.execution.vm.hypervisor.orphans import LOCK, kill_orphans
-from blixard.locks import FileLock, is_free
+from blixard.system.locks import FileLock, is_free
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from blixard.core.storage.files.log_frames import has_end_marker
 from blixard.core.storage.repositories.maintenance.repair import RepairRepository
 from blixard.domain.clock import Clock
 from blixard.errors import Unavailable
-from blixard.filesystem import write_private
+from blixard.system.filesystem import write_private
 
 EVENTS_PER_STEP = 2_000
 INITIAL_EVENTS = 100_000

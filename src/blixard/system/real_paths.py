@@ -1,6 +1,5 @@
 """Fast path resolution, for code that runs for every job."""
 
-# ruff: noqa: PTH112, PTH114, PTH115, PTH118 -- pathlib would take longer than the resolution
 from __future__ import annotations
 
 import os

@@ -4,13 +4,13 @@ import subprocess
 import sys
 import weakref
 
-from blixard.garbage import schedule_collections
+from blixard.system.garbage import schedule_collections
 from tests.support.garbage import without_collector
 from tests.waiting import PATIENCE, until_async
 
 THREADS = """
 import threading, psutil
-from blixard import garbage
+from blixard.system import garbage
 
 def work():
     with turn:
@@ -34,7 +34,7 @@ print((psutil.Process().memory_info().rss - before) >> 20)
 """
 LARGE_BLOCK = """
 import threading, psutil
-from blixard import garbage
+from blixard.system import garbage
 from blixard.server.api import serve
 
 async def stop_at_once(*arguments, **options):
@@ -59,7 +59,7 @@ class Cycle:
 
 
 async def test_cycles_are_freed_repeatedly(monkeypatch):
-    monkeypatch.setattr("blixard.garbage.INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("blixard.system.garbage.INTERVAL_SECONDS", 0.1)
     alive = weakref.WeakSet()
     with without_collector():
         schedule_collections()

@@ -4,8 +4,6 @@ The server and the control sockets call this module for the clients of their Uni
 sandboxes, so it also recognizes those of other workers and data directories. See server/api/DESIGN.md, section 3.
 """
 
-# ruff: noqa: PTH123 -- paths relative to directory descriptors
-
 from __future__ import annotations
 
 import contextlib

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from blixard.installation import install_command
+from blixard.system.installation import install_command
 
 RECEIPT = """[tool]
 requirements = [

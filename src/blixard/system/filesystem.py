@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO
 
 from blixard.errors import ConfigError, StoreFull, StoreUnavailable, is_disk_full
-from blixard.platforms import IS_MACOS, IS_WINDOWS
+from blixard.system.platforms import IS_MACOS, IS_WINDOWS
 from blixard.system.storage import sync_file
 
 MIN_OPEN_BYTES = 64 * 1024

@@ -7,7 +7,7 @@ import pytest
 from blixard.client.grants import make_absolute
 from blixard.client.opening import open_client
 from blixard.errors import ConfigError, InvalidRequest
-from blixard.local_paths import check_not_on_host, parse_local_path
+from blixard.system.local_paths import check_not_on_host, parse_local_path
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from blixard import local_peers
-from blixard.local_peers import PeerKind, identify_unix_peer
-from blixard.system import storage, unix_sockets
+from blixard.system import local_peers, storage, unix_sockets
+from blixard.system.local_peers import PeerKind, identify_unix_peer
 from tests.support.processes import ROOT
 
 

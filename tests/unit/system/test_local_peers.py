@@ -12,8 +12,8 @@ import sys
 
 import pytest
 
-from blixard import local_peers
-from blixard.local_peers import PeerKind, create_relay_socket, identify_unix_peer
+from blixard.system import local_peers
+from blixard.system.local_peers import PeerKind, create_relay_socket, identify_unix_peer
 
 CONNECT = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
 

@@ -47,7 +47,7 @@ def _uv_tool_args(package: str) -> list[str]:
     """Return the `uv tool install` arguments that add a package. uv removes any package that is not listed again."""
     import tomllib
 
-    with open(os.path.join(sys.prefix, _UV_RECEIPT), "rb") as file:  # noqa: PTH118, PTH123 -- see _is_installed_by
+    with open(os.path.join(sys.prefix, _UV_RECEIPT), "rb") as file:
         own, *others = tomllib.load(file)["tool"]["requirements"]
     name = package.partition("==")[0]
     kept = [arg for each in others if each["name"] != name for arg in ("--with", _requirement_source(each))]
@@ -88,4 +88,4 @@ def uninstall_command() -> str:
 
 def _is_installed_by(marker: str) -> bool:
     """Return whether the environment contains this marker file of pipx or `uv tool`."""
-    return os.path.exists(os.path.join(sys.prefix, marker))  # noqa: PTH110, PTH118 -- avoids importing pathlib in jobs
+    return os.path.exists(os.path.join(sys.prefix, marker))

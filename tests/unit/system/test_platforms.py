@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from blixard import platforms
 from blixard.client.downloads import artifact_path
 from blixard.domain.artifact import Artifact
 from blixard.errors import InvalidRequest
+from blixard.system import platforms
 
 
 def download_path(name, *, is_windows=True):

@@ -20,7 +20,7 @@ SCAN_SECONDS = 10.0
 RESTART = "Blixard was upgraded: restart the server and any other process started before the upgrade"
 OUTDATED = "Blixard's files were replaced after it started"
 """The problem that a worker reports if ``is_code_outdated``. Servers recognize this text."""
-_HERE = os.path.dirname(__file__)  # noqa: PTH120 -- pathlib is too slow for hundreds of paths
+_PACKAGE = os.path.dirname(os.path.dirname(__file__))  # pathlib is too slow for hundreds of paths.
 _fingerprints: list[int] = []
 """Fingerprint of the files at the time of preloading."""
 _checksums: list[int] = []
@@ -44,7 +44,7 @@ def is_code_outdated() -> bool:
     This blocks, but is cheap to repeat: files are scanned every ``SCAN_SECONDS``, or when ``__init__.py`` is replaced.
     """
     try:
-        changed_at = os.stat(f"{_HERE}/__init__.py").st_ctime_ns  # noqa: PTH116 -- as above
+        changed_at = os.stat(f"{_PACKAGE}/__init__.py").st_ctime_ns
         return bool(_checksums) and _compare_code(changed_at, time.monotonic() // SCAN_SECONDS)
     except OSError:  # An installation is in progress, or this process has no file descriptor to spare.
         return False
@@ -60,7 +60,7 @@ def _checksum(_cache_key: int) -> int:
     checksum = 0
     for path in sorted(_list_files(is_strict=True)):
         if path.endswith(".py"):
-            with open(path, "rb") as file:  # noqa: PTH123 -- as above
+            with open(path, "rb") as file:
                 checksum = zlib.crc32(file.read(), checksum)
     return checksum
 
@@ -88,7 +88,7 @@ def _fingerprint() -> int:
     found = set()
     for path in _list_files():
         try:
-            stat = os.stat(path)  # noqa: PTH116 -- as above
+            stat = os.stat(path)
         except FileNotFoundError:  # The file is being replaced.
             continue
         found.add((path, stat.st_ino, stat.st_mtime_ns))
@@ -102,7 +102,7 @@ def _list_files(*, is_strict: bool = False) -> Iterator[str]:
         if is_strict:
             raise error
 
-    for folder, folders, files in os.walk(_HERE, onerror=on_error):
+    for folder, folders, files in os.walk(_PACKAGE, onerror=on_error):
         if "__pycache__" in folders:
             folders.remove("__pycache__")  # Python may write to __pycache__ at any time.
         for name in files:

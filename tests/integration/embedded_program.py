@@ -13,13 +13,13 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.client.embedded import EmbeddedClient
 from blixard.config.settings import Settings, StorageSettings, WorkerSettings
 from blixard.domain.job import NewJob
 from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules.batch import batch_identity
 from blixard.domain.spec import JobSpec, encode_spec
+from blixard.embedded.client import EmbeddedClient
 from blixard.protocol.jobs import OpenBatchRequest, SubmitRequest
 
 BATCH_STEP = 100

@@ -15,7 +15,6 @@ import msgspec
 import psutil
 import pytest
 
-from blixard.client.embedded import EmbeddedClient
 from blixard.config.settings import Settings
 from blixard.domain.dependency import Dependency
 from blixard.domain.job import NewJob
@@ -25,6 +24,7 @@ from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules.limits import MAX_INLINE_RESULT_BYTES
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
+from blixard.embedded.client import EmbeddedClient
 from blixard.errors import ConfigError, JobNotFound, NotSupportedHere, StoreUnavailable, WaitTimedOut, WorkerError
 from blixard.execution.bundling.archive import pack
 from tests.integration.embedded_program import settings_for
@@ -240,7 +240,7 @@ async def test_it_goes_on_by_itself_when_the_server_of_its_directory_has_ended(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     monkeypatch.setattr(
-        "blixard.client.embedded.RESTART_SECONDS", 10 * PATIENCE
+        "blixard.embedded.client.RESTART_SECONDS", 10 * PATIENCE
     )  # one that has ended is not waited for
     with running(settings.storage.data_dir) as server:
         async with EmbeddedClient(settings) as client:

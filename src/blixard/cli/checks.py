@@ -95,8 +95,8 @@ def run_checks(invocation: Invocation) -> list[CheckResult]:
 
 def _is_meant_for_default_jobs(invocation: Invocation) -> bool:
     """Return false for a mere client, a server without a worker, and a host whose settings select other jobs."""
-    from blixard.client.embedded import is_served
     from blixard.config.recorded import read_recorded
+    from blixard.embedded.client import is_served
 
     settings = invocation.config.settings
     if settings.sandbox.minimum_isolation == "maximum" or _find_exclusion(settings):
@@ -452,7 +452,7 @@ def _backend_result(worker_type: WorkerType, isolation: Isolation, info: Backend
 
 
 def _check_server(invocation: Invocation) -> Iterator[CheckResult]:
-    from blixard.client.embedded import is_served
+    from blixard.embedded.client import is_served
 
     settings = invocation.config.settings
     if not settings.server.url and not (IS_LINUX or IS_MACOS):

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING
 
 from blixard.cli.output import note
-from blixard.client.local.store_monitor import FIRST_PROBE_SECONDS, StoreMonitor
+from blixard.client.store_monitor import FIRST_PROBE_SECONDS, StoreMonitor
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient

@@ -32,7 +32,7 @@ class NamedDirectoryLink(HttpLink):
 
     async def _check_directory(self) -> None:
         if store_id := _identify(self._data_dir):
-            from blixard.client.embedded import is_served
+            from blixard.embedded.client import is_served
 
             await self.call(LIVE)
             # A node's copy and a disk's snapshot have the ID of their original, but no server.

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.client.embedded import EmbeddedClient
 from blixard.client.links.link import ClientMode
 from blixard.config.settings import ServerSettings, Settings, StorageSettings, VmSettings, WorkerSettings
 from blixard.domain.job import NewJob
@@ -16,6 +15,7 @@ from blixard.domain.payload import FunctionPayload
 from blixard.domain.requirements import Isolation, JobRequirements, WorkerType
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.spec import JobSpec
+from blixard.embedded.client import EmbeddedClient
 from blixard.errors import NotSupportedHere
 
 TRIAL_SECONDS = 60.0

@@ -11,16 +11,14 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
     from blixard.client.blocking import Client
-    from blixard.client.embedded import EmbeddedClient
     from blixard.client.http import HttpClient
     from blixard.client.opening import open_client
 
-__all__ = ["AsyncClient", "Client", "EmbeddedClient", "HttpClient", "open_client"]
+__all__ = ["AsyncClient", "Client", "HttpClient", "open_client"]
 
 _LAZY_IMPORTS = {
     "AsyncClient": "blixard.client.async_client",
     "Client": "blixard.client.blocking",
-    "EmbeddedClient": "blixard.client.embedded",
     "HttpClient": "blixard.client.http",
     "open_client": "blixard.client.opening",
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Collection
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated, Generic, Protocol, TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -91,6 +91,15 @@ def role_of(scopes: Collection[Scope]) -> AccessRole | None:
 
 class NoQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The route takes no query parameters."""
+
+
+class Pollable(Protocol):
+    """A response that a caller can long-poll for."""
+
+    @property
+    def has_news(self) -> bool:
+        """Whether the response ends the long poll."""
+        ...
 
 
 class Route(msgspec.Struct, Generic[Q, R], frozen=True, kw_only=True):

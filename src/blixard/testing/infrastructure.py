@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import NoReturn
 
 from blixard.client.async_client import AsyncClient
-from blixard.client.links.local_link import LocalLink
 from blixard.core.services.control_plane import ControlPlane, ControlPlaneConfig, build_control_plane
 from blixard.core.storage.database import Database
 from blixard.core.storage.files.blobs import BlobStore
@@ -16,6 +15,7 @@ from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.worker import AppOptions, WorkerOffer
+from blixard.embedded.local_link import LocalLink
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends.contract import BackendSettings, ExecutionBackend
 from blixard.execution.vm.image.guest_image import GuestImage

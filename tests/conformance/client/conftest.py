@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from blixard.client.async_client import AsyncClient
-from blixard.client.embedded import EmbeddedClient
 from blixard.client.http import HttpClient
 from blixard.client.links.http_link import ServerAddress
 from blixard.config.settings import ServerSettings, Settings, StorageSettings, WorkerSettings
+from blixard.embedded.client import EmbeddedClient
 from blixard.execution.worker.processes.program_config import build_program_config
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest

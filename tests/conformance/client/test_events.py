@@ -97,7 +97,7 @@ async def test_a_server_that_never_answered_is_an_error_at_once() -> None:
 
 
 def test_the_blocking_client_yields_the_same(tmp_path: Path) -> None:
-    from blixard.client.embedded import EmbeddedClient
+    from blixard.embedded.client import EmbeddedClient
 
     settings = Settings(storage=StorageSettings(data_dir=tmp_path / "data"))
     client = Client(lambda: EmbeddedClient(settings))

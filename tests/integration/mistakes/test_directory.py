@@ -12,9 +12,9 @@ from pathlib import Path
 import apsw
 import pytest
 
-from blixard.client.embedded import EmbeddedClient
 from blixard.config.recorded import read_recorded
 from blixard.config.settings import Settings
+from blixard.embedded.client import EmbeddedClient
 from blixard.errors import ConfigError
 from tests.integration import serve_rig
 from tests.migrated_store import prepare_data_dir

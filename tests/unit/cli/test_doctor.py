@@ -95,7 +95,7 @@ def test_a_server_fails_only_if_it_has_a_worker(has_worker, doctor, here, monkey
     fail_at(monkeypatch, "standard")
     (here / "data").mkdir()
     record_listening(here / "data", REMOTE["SERVER"], has_worker=has_worker)
-    monkeypatch.setattr("blixard.client.embedded.is_served", lambda _: True)
+    monkeypatch.setattr("blixard.embedded.client.is_served", lambda _: True)
     assert doctor(code=int(has_worker)).startswith("Default jobs cannot run here")
 
 

@@ -505,7 +505,7 @@ def test_repeated_submit_reports_the_existing_job(shell: Shell, state: JobState)
 def test_submit_tells_a_server_whose_worker_is_not_there_yet_from_none(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("blixard.client.embedded.is_served", lambda _: True)
+    monkeypatch.setattr("blixard.embedded.client.is_served", lambda _: True)
     assert shell.run("submit", "hello.py").err == "pending; no worker is online yet; start one with `blixard worker`\n"
 
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from blixard.client.embedded import DirectoryLink
+from blixard.embedded.client import DirectoryLink
 from blixard.errors import ServerUnreachable, StoreUnavailable
 
 

@@ -14,8 +14,8 @@ import pytest
 from blixard.client import blocking
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client
-from blixard.client.local.store_monitor import StoreMonitor
 from blixard.client.read_ahead import MAX_READ_AHEAD
+from blixard.client.store_monitor import StoreMonitor
 from blixard.errors import InvalidRequest, ServerUnreachable, StoreDamaged, StoreFull
 from blixard.protocol.system import Health
 from tests.unit.cli.fake_client import FakeClient, FakeStore

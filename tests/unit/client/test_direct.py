@@ -20,7 +20,6 @@ import pytest
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client, _Portal
 from blixard.client.calls import Eager
-from blixard.client.embedded import EmbeddedClient
 from blixard.client.http import HttpClient
 from blixard.client.links.direct import DirectCalls
 from blixard.client.links.http_link import HttpLink, ServerAddress
@@ -29,6 +28,7 @@ from blixard.config.settings import Settings, StorageSettings
 from blixard.core.storage.sqlite.commits import Committer, Operation, OperationResult
 from blixard.domain.payload import CommandPayload
 from blixard.domain.spec import JobSpec
+from blixard.embedded.client import EmbeddedClient
 from blixard.errors import BlixardError, InvalidRequest
 from blixard.protocol.jobs import SubmitReply
 from blixard.protocol.transport.plain_http import DirectConnection

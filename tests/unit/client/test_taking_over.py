@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from blixard.client.async_client import AsyncClient
-from blixard.client.embedded import EmbeddedClient
 from blixard.config.settings import Settings, StorageSettings
 from blixard.domain.job_limits import LimitRule
 from blixard.domain.schedule import Schedule, Timing
+from blixard.embedded.client import EmbeddedClient
 from blixard.errors import OutcomeUnknown
 from blixard.protocol.jobs import OpenBatchRequest
 from blixard.protocol.route import Scope

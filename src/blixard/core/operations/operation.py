@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import msgspec
 
@@ -12,7 +12,7 @@ from blixard.domain.identifiers.ids import check_id
 from blixard.domain.rules.limits import MAX_WAIT_SECONDS
 from blixard.domain.spec import check_queue
 from blixard.errors import InvalidRequest
-from blixard.protocol.route import Route, Scope
+from blixard.protocol.route import Pollable, Route, Scope
 
 if TYPE_CHECKING:
     from blixard.core.services.control_plane import ControlPlane
@@ -20,19 +20,8 @@ if TYPE_CHECKING:
 Q = TypeVar("Q")
 R = TypeVar("R")
 P = TypeVar("P")
-_DIGEST = re.compile(r"[0-9a-f]{64}")
-
-
-class Pollable(Protocol):
-    """A response that a caller can long-poll for."""
-
-    @property
-    def has_news(self) -> bool:
-        """Whether the response ends the long poll."""
-        ...
-
-
 N = TypeVar("N", bound=Pollable)
+_DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
 class Call(msgspec.Struct, Generic[Q], frozen=True):

@@ -3,12 +3,12 @@
 import asyncio
 
 from blixard.client.async_client import AsyncClient
-from blixard.client.links.local_link import LocalLink
 from blixard.core.services.dispatch import standby
 from blixard.core.services.dispatch.workers import WorkerService
 from blixard.domain.lease import SyncRequest
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.worker import Registration, WorkerOffer
+from blixard.embedded.local_link import LocalLink
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
 from blixard.testing.infrastructure import TestInfrastructureFactory
 from tests.conformance.backends.harness import wait_until

@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from blixard.client.async_client import AsyncClient
-from blixard.client.links.local_link import LocalLink
 from blixard.core.services.automation.webhook_transport import HttpWebhookTransport
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.services.guards import guarded_clock, pruning_delay
@@ -19,6 +18,7 @@ from blixard.core.storage.repositories.maintenance.store_facts import HOLD, Stor
 from blixard.domain.audit import AuditRecord
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
+from blixard.embedded.local_link import LocalLink
 from blixard.errors import StoreFull, Unauthenticated, Unavailable
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest

@@ -14,7 +14,6 @@ from pathlib import Path
 import apsw
 import pytest
 
-from blixard.client.embedded import EmbeddedClient
 from blixard.config.settings import Settings, StorageSettings
 from blixard.core.services.health import StoreHealth
 from blixard.core.storage.database import Statement
@@ -31,6 +30,7 @@ from blixard.domain.job_io.log import LogRecord
 from blixard.domain.job_limits import Share
 from blixard.domain.payload import CommandPayload, FunctionPayload
 from blixard.domain.spec import JobSpec
+from blixard.embedded.client import EmbeddedClient
 from blixard.errors import ConfigError, Conflict, StoreDamaged, StoreFull, StoreUnavailable
 from blixard.protocol.jobs import SubmitRequest
 

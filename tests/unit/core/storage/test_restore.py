@@ -10,7 +10,6 @@ from importlib.resources import files
 
 import pytest
 
-from blixard.client.links.local_link import LocalLink
 from blixard.client.store import StoreCalls
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.services.maintenance.config import DAY, MaintenanceConfig
@@ -23,6 +22,7 @@ from blixard.core.storage.sqlite.existing import read_table
 from blixard.core.storage.sqlite.migrator import load_migrations
 from blixard.domain.rules.event_range import choose_gap_end
 from blixard.domain.schedule import MissedPolicy, Schedule, Timing
+from blixard.embedded.local_link import LocalLink
 from blixard.errors import Conflict, EventsGone, SessionExpired
 from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.protocol.events import EventFilter

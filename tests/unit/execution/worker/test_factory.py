@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 from blixard.client.async_client import AsyncClient
-from blixard.client.links.local_link import LocalLink
 from blixard.config.settings import Settings
 from blixard.core.services.clock import ColocatedClock, SystemClock
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import WorkerType
 from blixard.domain.state_machine import JobState
+from blixard.embedded.local_link import LocalLink
 from blixard.errors import NotSupportedHere
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
 from blixard.execution.worker.worker import ProcessWorker, WasmWorker, Worker

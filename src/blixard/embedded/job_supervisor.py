@@ -8,10 +8,10 @@ from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from blixard.client.local.submitter import Submitter
 from blixard.config.settings import StorageSettings
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.services.guards.blob_location import check_url_not_missing
+from blixard.embedded.submitter import Submitter
 from blixard.errors import BlixardError, StoreGone
 from blixard.execution.worker.processes.child import ChildWorker
 

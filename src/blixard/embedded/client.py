@@ -20,10 +20,10 @@ from blixard.protocol.events import EventFilter, StreamEvent
 from blixard.system.locks import is_free
 
 if TYPE_CHECKING:
-    from blixard.client.local.job_supervisor import EmbeddedJobSupervisor
-    from blixard.client.local.submitter import Submitter
     from blixard.config.settings import Settings
     from blixard.core.services.control_plane import ControlPlane
+    from blixard.embedded.job_supervisor import EmbeddedJobSupervisor
+    from blixard.embedded.submitter import Submitter
     from blixard.execution.worker.processes.child import ChildWorker
     from blixard.infrastructure import InfrastructureFactory
     from blixard.protocol.transport.port_streams import ClientStream
@@ -265,8 +265,8 @@ class DirectoryLink(Link):
 
     async def _open_store(self) -> Link:
         # Imported lazily, because clients of a server do not need the store.
-        from blixard.client.links.local_link import LocalLink
-        from blixard.client.local.submitter import Submitter
+        from blixard.embedded.local_link import LocalLink
+        from blixard.embedded.submitter import Submitter
 
         factory = self._get_factory()
         plane = factory.create_control_plane()
@@ -286,9 +286,9 @@ class DirectoryLink(Link):
 
     async def _open_worker(self, factory: InfrastructureFactory, plane: ControlPlane, submitter: Submitter) -> Link:
         """Return a link to the store that runs jobs in a child worker while the client waits for them."""
-        from blixard.client.links.local_link import LocalLink
-        from blixard.client.local.job_supervisor import EmbeddedJobSupervisor
         from blixard.config.recorded import has_explicit_retention
+        from blixard.embedded.job_supervisor import EmbeddedJobSupervisor
+        from blixard.embedded.local_link import LocalLink
         from blixard.execution.worker.processes.child import ChildWorker
         from blixard.execution.worker.processes.prefork import has_preforked
         from blixard.execution.worker.processes.program_config import build_program_config
@@ -299,7 +299,7 @@ class DirectoryLink(Link):
         supervisor = EmbeddedJobSupervisor(plane, self._namespace, submitter, child, self._settings.storage)
         self._opened.push_async_callback(self._stop, child, plane, submitter, supervisor)
         if has_explicit_retention(self._settings):  # No other period can be shorter than the store's.
-            from blixard.client.local.pruning_alert import relay_pruning_alert
+            from blixard.embedded.pruning_alert import relay_pruning_alert
 
             await self._opened.enter_async_context(relay_pruning_alert(plane, child))
         if has_preforked():  # Let the worker start up while the job is being submitted.

@@ -1,1 +1,0 @@
-"""Runs and monitors jobs in embedded mode."""

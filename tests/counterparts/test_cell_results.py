@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from matplotlib.figure import Figure
 
-from blixard.sandboxes.notebook.results import MAX_VALUES, ExtraResults
+from blixard.sandboxes.agent.notebook.results import MAX_VALUES, ExtraResults
 
 
 @pytest.fixture

@@ -22,7 +22,8 @@ from blixard.domain.person import KnownPerson
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.protocol import routes
 from blixard.protocol.route import ROLE_SCOPES, AccessRole
-from blixard.sandboxes import messages, programs
+from blixard.sandboxes import programs
+from blixard.sandboxes.agent import messages
 from blixard.sandboxes.fleet.router import SandboxRouter
 from blixard.sandboxes.programs import Spool
 from blixard.server.dashboard.routing import PAGES

@@ -12,7 +12,7 @@ import pytest
 from blixard import Sandbox
 from blixard.domain.rules.limits import MIB
 from blixard.errors import LimitExceeded
-from blixard.sandboxes.notebook.results import MAX_SAVED_IMAGES
+from blixard.sandboxes.agent.notebook.results import MAX_SAVED_IMAGES
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
 from blixard.server.e2b.lifecycle import full_id
 from tests.integration.serve_rig import running

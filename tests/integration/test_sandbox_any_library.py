@@ -19,7 +19,7 @@ from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.contract import BackendSettings
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.execution.backends.zygote import libraries
-from blixard.execution.vm.hypervisor import host_memory
+from blixard.system import available_memory
 from tests.support.preloading import answer, backend, place
 from tests.waiting import PATIENCE
 
@@ -305,7 +305,7 @@ assert not zygote._forward(crashing, b"a request", ())
 
 def test_processes_with_libraries_hold_a_share_of_the_memory_together(monkeypatch: pytest.MonkeyPatch) -> None:
     free = 1600
-    monkeypatch.setattr(host_memory, "available_mb", lambda: free)
+    monkeypatch.setattr(available_memory, "available_mb", lambda: free)
     held = [100 * MIB]
     free -= 100
     assert libraries.next_preload_memory_limit(held) == 300 * MIB

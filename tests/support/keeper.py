@@ -9,7 +9,7 @@ from pathlib import Path
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.execution.backends.contract import Execution, ExecutionObserver, StopReason
-from blixard.sandboxes import messages
+from blixard.sandboxes.agent import messages
 from blixard.system.unix_sockets import short_path
 from blixard.testing.fake_backend import FakeBackend
 

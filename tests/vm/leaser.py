@@ -22,8 +22,8 @@ from pathlib import Path
 import msgspec
 
 from blixard.domain.requirements import VmMode
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 from blixard.execution.vm.agent_link import AgentLink, connect, new_identity
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
 from blixard.execution.vm.hypervisor.accelerator import CACHE_FILE
 from blixard.execution.vm.hypervisor.contract import Machine, MachineShape, Template
 from blixard.execution.vm.hypervisor.qemu import QemuHypervisor

@@ -26,7 +26,7 @@ from blixard.cli import checks
 from blixard.cli.invocation import Invocation
 from blixard.errors import MachineLost, NotFound, NotSupportedHere, StoreFull
 from blixard.execution.backends import linux
-from blixard.execution.vm.disks import VmDisks
+from blixard.execution.backends.vm_disks import VmDisks
 from blixard.execution.vm.hypervisor import accelerator as probing
 from blixard.execution.vm.hypervisor import base, qemu, qemu_machine, trimming
 from blixard.execution.vm.hypervisor.base import BaseHypervisor

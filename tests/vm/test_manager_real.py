@@ -24,7 +24,7 @@ from blixard.domain.requirements import Isolation, JobRequirements, VmMode
 from blixard.domain.spec import JobSpec
 from blixard.domain.vm import VmState
 from blixard.execution.backends.contract import BackendSettings, Execution, OutputStream
-from blixard.execution.backends.microvm import MicroVmBackend
+from blixard.execution.vm.backend import MicroVmBackend
 from blixard.execution.vm.hypervisor.confinement import find_child
 from blixard.execution.vm.manager import VmManager
 from blixard.infrastructure import ProductionInfrastructureFactory

@@ -13,8 +13,8 @@ from blixard.domain.image import BUILDING_IMAGE, Image
 from blixard.errors import ImageBuildFailed, ImageUnavailable, SandboxEnded
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.images.contract import ImageProvider, ImageRequest
+from blixard.sandboxes.agent.messages import ContextPython
 from blixard.sandboxes.fleet.store import HostStore
-from blixard.sandboxes.messages import ContextPython
 from blixard.sandboxes.records import LOCK, VM, SandboxRecord
 from blixard.sandboxes.request import get_build_image
 from blixard.system.threads import finish_in_thread

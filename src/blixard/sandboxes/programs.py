@@ -27,7 +27,7 @@ from blixard.protocol.boxes import (
     ProgramView,
     StartProgramRequest,
 )
-from blixard.sandboxes.messages import INPUT_WINDOW
+from blixard.sandboxes.agent.messages import INPUT_WINDOW
 
 STREAMS = {1: OutputStream.STDOUT, 2: OutputStream.STDERR}
 MAX_PART_BYTES = 64 * KIB

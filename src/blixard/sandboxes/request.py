@@ -26,7 +26,7 @@ def to_job_spec(request: CreateSandboxRequest) -> JobSpec:
     """Convert the request to a job spec, so that it can be validated and run like a job."""
     spec = JobSpec(
         name="sandbox",
-        payload=FunctionPayload(function="blixard.sandboxes.keeper:keep"),
+        payload=FunctionPayload(function="blixard.sandboxes.agent.keeper:keep"),
         environment=request.environment,
         grants=request.grants,
         max_output_bytes=AGENT_OUTPUT_BYTES,

@@ -48,7 +48,8 @@ from blixard.protocol.boxes import (
     TerminalSize,
 )
 from blixard.protocol.cells import RunCellRequest
-from blixard.sandboxes import e2b, messages, saved_tmp
+from blixard.sandboxes import e2b, saved_tmp
+from blixard.sandboxes.agent import messages
 from blixard.sandboxes.cells import CellContexts, to_program_request
 from blixard.sandboxes.images import PinnedImage
 from blixard.sandboxes.programs import SandboxProgram

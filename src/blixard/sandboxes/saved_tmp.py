@@ -16,7 +16,7 @@ from pathlib import Path
 from blixard.domain.rules.limits import MIB
 from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import BlixardError, LimitExceeded
-from blixard.sandboxes.messages import MAX_TMP_EXAMPLES, TMP_ARCHIVE, TMP_PACK_SECONDS, TmpReport
+from blixard.sandboxes.agent.messages import MAX_TMP_EXAMPLES, TMP_ARCHIVE, TMP_PACK_SECONDS, TmpReport
 from blixard.sandboxes.records import SOCKET_DIR, SandboxRecord
 from blixard.system.threads import finish_in_thread
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from blixard.errors import MachineLost, NotEnoughMemory, NotFound, NotSupportedHere
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 from blixard.execution.vm.hypervisor.contract import Accelerator, HypervisorInfo, Machine, MachineShape, Template
 
 READ_BYTES = 64 * 1024

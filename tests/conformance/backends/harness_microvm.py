@@ -9,7 +9,7 @@ from pathlib import Path
 from blixard.domain.payload import CommandPayload, Payload
 from blixard.domain.requirements import Isolation, VmMode
 from blixard.execution.backends.contract import BackendSettings
-from blixard.execution.backends.microvm import MicroVmBackend
+from blixard.execution.vm.backend import MicroVmBackend
 from tests.vm.leaser import DirectLeaser
 
 from .harness import BackendHarness, Capability

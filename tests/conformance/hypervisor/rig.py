@@ -11,7 +11,7 @@ from typing import Protocol
 
 import pytest
 
-from blixard.execution.vm.disks import VmDisks
+from blixard.execution.backends.vm_disks import VmDisks
 from blixard.execution.vm.hypervisor.base import BaseHypervisor
 from blixard.execution.vm.hypervisor.contract import Accelerator, Hypervisor, Machine, MachineShape, Template
 from blixard.execution.vm.hypervisor.firecracker import FirecrackerHypervisor

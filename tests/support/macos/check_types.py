@@ -11,7 +11,6 @@ LINUX_ONLY = (
     "execution/backends/zygote/(libraries|sandbox_pool|sandboxes).py",
     "execution/vm/",
     "sandboxes/",
-    "server/e2b/inside.py",
 )
 
 if __name__ == "__main__":

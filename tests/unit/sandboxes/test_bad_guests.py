@@ -12,7 +12,7 @@ from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.limits import MIB
 from blixard.errors import Conflict
 from blixard.protocol.boxes import CreateSandboxRequest
-from blixard.sandboxes import messages
+from blixard.sandboxes.agent import messages
 from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.records import SandboxRecord
 from blixard.server.mcp.server import McpServer

@@ -26,9 +26,9 @@ from blixard.protocol.boxes import (
     TerminalSize,
 )
 from blixard.protocol.cells import RunCellRequest
-from blixard.sandboxes import messages
+from blixard.sandboxes.agent import messages
+from blixard.sandboxes.agent.messages import INPUT_WINDOW
 from blixard.sandboxes.copies import WorkingCopies
-from blixard.sandboxes.messages import INPUT_WINDOW
 from blixard.sandboxes.programs import SandboxProgram
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.run import ABANDONED_TERMINAL_SECONDS, SandboxRun

@@ -11,8 +11,8 @@ from typing import IO
 import pytest
 
 from blixard.domain.rules.limits import MIB
-from blixard.sandboxes import files
-from blixard.sandboxes.messages import ListDirectory, MeasureDeleted, ReadChunk, RemovePath, WriteChunk
+from blixard.sandboxes.agent import files
+from blixard.sandboxes.agent.messages import ListDirectory, MeasureDeleted, ReadChunk, RemovePath, WriteChunk
 
 
 def piece(path: Path, data: bytes, *, at: int = 0, last: bool = False, key: str = "file_1") -> WriteChunk:

@@ -15,7 +15,7 @@ from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.limits import MIB
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.protocol.boxes import CreateSandboxRequest, StartProgramRequest
-from blixard.sandboxes import messages
+from blixard.sandboxes.agent import messages
 from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.records import SandboxRecord

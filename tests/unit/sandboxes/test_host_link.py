@@ -10,9 +10,9 @@ import pytest
 from blixard.errors import NotFound, Unavailable
 from blixard.execution.vm.guest import protocol
 from blixard.protocol.transport.problems import problem_from_error
+from blixard.sandboxes.agent.messages import encode, encode_frame
 from blixard.sandboxes.fleet import host_link
 from blixard.sandboxes.host_calls import SOCKET, HostCall, HostReply, OpenLink, PortCall
-from blixard.sandboxes.messages import encode, encode_frame
 from blixard.system.unix_sockets import short_path
 
 CALL = HostCall("give_input", "default", {}, b"", b"", "")

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from blixard.domain.cell import Shown, decode_event, encode_event
-from blixard.sandboxes.interpreter import to_mime_bundle
-from blixard.sandboxes.notebook.commands import dedent, interpolate, run_magic, translate
+from blixard.sandboxes.agent.interpreter import to_mime_bundle
+from blixard.sandboxes.agent.notebook.commands import dedent, interpolate, run_magic, translate
 
 
 def test_pip_runs_with_an_interpreter_whose_path_has_blanks(

@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from blixard.sandboxes import messages
-from blixard.sandboxes.keeper import SandboxAgent
+from blixard.sandboxes.agent import messages
+from blixard.sandboxes.agent.keeper import SandboxAgent
 
 
 @pytest.mark.parametrize(
@@ -88,8 +88,8 @@ def test_an_interpreter_that_cannot_start_leaves_nothing_open(monkeypatch: pytes
 
 INTERRUPT_AT_ONCE = """
 import select, signal, socket
-from blixard.sandboxes import messages
-from blixard.sandboxes.keeper import SandboxAgent
+from blixard.sandboxes.agent import messages
+from blixard.sandboxes.agent.keeper import SandboxAgent
 
 ours, theirs = socket.socketpair()
 keeper = SandboxAgent(theirs)

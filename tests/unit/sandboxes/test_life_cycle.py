@@ -20,7 +20,7 @@ from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
 from blixard.protocol import boxes
 from blixard.protocol.events import EventFilter
-from blixard.sandboxes import messages
+from blixard.sandboxes.agent import messages
 from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.fleet.checkpoints import Chunk, Manifest
 from blixard.sandboxes.fleet.holder import Holder

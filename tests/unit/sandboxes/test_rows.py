@@ -18,10 +18,10 @@ from blixard.domain.values.vm_snapshot import VmSnapshot
 from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.protocol.events import EventFilter
 from blixard.protocol.images import PutImageRequest
+from blixard.sandboxes.agent.messages import encode
 from blixard.sandboxes.fleet.placement import SandboxOffer
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
 from blixard.sandboxes.fleet.worker_calls import READ_BLOB, WorkerCalls
-from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import SandboxRecord
 from blixard.testing import infrastructure
 

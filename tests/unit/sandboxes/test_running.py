@@ -9,7 +9,7 @@ from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.limits import MAX_RUNNING_SANDBOXES, MIB
 from blixard.errors import LimitExceeded
 from blixard.protocol.boxes import CreateSandboxRequest
-from blixard.sandboxes import messages
+from blixard.sandboxes.agent import messages
 from blixard.sandboxes.copies import WorkingCopies
 from tests.support.keeper import Possessed
 from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host

@@ -7,9 +7,10 @@ import pytest
 from blixard.domain.rules.limits import MIB
 from blixard.errors import Unavailable
 from blixard.protocol.boxes import CreateSandboxRequest
-from blixard.sandboxes import messages, saved_tmp, snapshots
+from blixard.sandboxes import saved_tmp
+from blixard.sandboxes.agent import messages, snapshots
+from blixard.sandboxes.agent.messages import TMP_ARCHIVE, TmpReport
 from blixard.sandboxes.fleet.checkpoints import Entry, Untrusted
-from blixard.sandboxes.messages import TMP_ARCHIVE, TmpReport
 from blixard.sandboxes.records import SOCKET_DIR, SandboxRecord
 
 

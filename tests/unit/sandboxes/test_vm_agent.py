@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from blixard.sandboxes import messages
-from blixard.sandboxes.vm import agent
+from blixard.sandboxes.agent import in_vm as agent
+from blixard.sandboxes.agent import messages
 
 
 def test_preemption_does_not_change_cpu_time(tmp_path, monkeypatch):

@@ -26,7 +26,7 @@ from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError
 from blixard.execution.backends.sandbox.plan import ImagePython
 from blixard.execution.backends.slots import Slots
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 
 
 class OutputStream(enum.StrEnum):

@@ -35,8 +35,8 @@ class BuildVm:
 
     async def execute(self, execution: Execution, observer: ExecutionObserver) -> Outcome:
         """Run a step. Raises ``ImageBuildFailed`` on a worker without VMs."""
-        from blixard.execution.backends.microvm import MicroVmBackend  # Imported lazily: most builds need no VM.
-        from blixard.execution.backends.microvm.plan import GUEST_MEMORY_MB, vm_memory_mb
+        from blixard.execution.vm.backend import MicroVmBackend  # Imported lazily: most builds need no VM.
+        from blixard.execution.vm.backend.plan import GUEST_MEMORY_MB, vm_memory_mb
 
         try:
             vms = await self._open_vms()

@@ -42,7 +42,7 @@ for name in blixard.__all__:
     getattr(blixard, name)
 """
 _UNCHECK_BYTECODE = f"""
-import blixard.sandboxes.interpreter, glob
+import blixard.sandboxes.agent.interpreter, glob
 for path in glob.glob("{_PLACE}/**/*.pyc", recursive=True):
     with open(path, "r+b") as file:
         file.seek(4)

@@ -26,11 +26,11 @@ from blixard.errors import ImageBuildFailed, ImageUnavailable
 from blixard.execution.backends.contract import Execution, ExecutionBackend, MountedImage, OutputStream
 from blixard.execution.backends.masking import Masker
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
+from blixard.execution.backends.vm_disks import NO_DISKS
 from blixard.execution.images.build_vm import BuildVm
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.images.index import BuildIndex, find_index
 from blixard.execution.images.store import ROOT
-from blixard.execution.vm.disks import NO_DISKS
 
 MAX_STEP_OUTPUT_BYTES = 256 * KIB
 """How much of the end of a step's output is kept."""

@@ -13,9 +13,9 @@ from blixard.domain.payload import FunctionPayload
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.sandbox.plan import GENERATED, IMAGE, VENV, ImagePython
+from blixard.execution.backends.vm_disks import VmDisks
 from blixard.execution.images.steps import Build
 from blixard.execution.images.store import FILES, BuiltImage
-from blixard.execution.vm.disks import VmDisks
 from blixard.execution.vm.image.ext4 import create_empty_disk
 from blixard.execution.vm.image.spec import DEFAULT_SUITE, GUEST_PYTHON
 

@@ -11,8 +11,8 @@ from blixard.domain.requirements import VmMode
 from blixard.domain.rules.limits import MIB
 from blixard.domain.vm import VmHealth, VmState, VmView
 from blixard.errors import BlixardError, Conflict, NotSupportedHere, VmNotFound
+from blixard.execution.backends.vm_disks import NO_DISKS
 from blixard.execution.vm.coordinator import VmCoordinator
-from blixard.execution.vm.disks import NO_DISKS
 from blixard.execution.vm.lease import VmRequirements
 from blixard.execution.vm.messages import OfferLease, ReturnVm, RouteJob, StartLease, VmShouldRecycle
 from blixard.execution.vm.policy import VmManagerConfig, has_labels, satisfies, select_mode

@@ -9,7 +9,7 @@ import msgspec
 
 from blixard.domain.requirements import VmMode
 from blixard.errors import NotEnoughMemory
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 
 if TYPE_CHECKING:
     from blixard.execution.vm.agent_link import AgentLink

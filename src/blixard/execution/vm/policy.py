@@ -9,7 +9,7 @@ import msgspec
 
 from blixard.domain.requirements import VmMode
 from blixard.errors import NotSupportedHere
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 from blixard.execution.vm.lease import DEFAULT_IMAGE, VmRequirements
 
 MEMORY_SIZES_MB = (128, 256, 384, *(size for n in range(9, 16) for size in (1 << n, 3 << n - 1)), 65536)

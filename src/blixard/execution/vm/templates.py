@@ -14,7 +14,7 @@ import msgspec
 
 from blixard.domain.identifiers.ids import new_id
 from blixard.errors import Conflict, MachineLost, NotSupportedHere
-from blixard.execution.vm.disks import NO_DISKS
+from blixard.execution.backends.vm_disks import NO_DISKS
 from blixard.execution.vm.hypervisor.contract import Hypervisor, Machine, MachineShape, Template
 from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.policy import VmShape

@@ -12,8 +12,8 @@ from blixard.domain.payload import Runtime
 from blixard.domain.requirements import Isolation
 from blixard.errors import BlixardError
 from blixard.execution.backends.contract import BackendInfo, BackendSettings, Execution, ExecutionObserver, StopReason
-from blixard.execution.backends.microvm import MicroVmBackend
 from blixard.execution.backends.outcomes import refused_outcome
+from blixard.execution.vm.backend import MicroVmBackend
 from blixard.execution.vm.service import VmService
 
 VM_ISOLATIONS = (Isolation.STANDARD, Isolation.MAXIMUM)

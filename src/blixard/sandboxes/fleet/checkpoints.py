@@ -29,8 +29,8 @@ from blixard.domain.text.quantities import format_size
 from blixard.domain.values.dependency_files import MAX_DEPENDENCY_BYTES
 from blixard.errors import BlobNotFound, LimitExceeded, StoreUnavailable, Unavailable
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
+from blixard.sandboxes.agent.messages import TMP_ARCHIVE
 from blixard.sandboxes.fleet.file_index import Signature, get_signature, read_index, write_index
-from blixard.sandboxes.messages import TMP_ARCHIVE
 from blixard.sandboxes.records import LINKS, LOCK, RECORD, SOCKET_DIR, TEMP_SUFFIX, VM, WRITABLE
 from blixard.sandboxes.syncing import sync_tree
 from blixard.system.filesystem import translate_os_errors
@@ -97,7 +97,7 @@ class Untrusted(msgspec.Struct, frozen=True):
             return Entry(entry.path, "file", 0o644, size=min(entry.size, self.disk))
         if not self.in_vm:
             return entry if entry.path.startswith(_INSIDE) or (name in WRITABLE and entry.kind == "directory") else None
-        from blixard.execution.backends.microvm.persistent import STATE_DISK  # Imported lazily: few hosts run VMs.
+        from blixard.execution.vm.backend.persistent import STATE_DISK  # Imported lazily: few hosts run VMs.
         from blixard.execution.vm.hypervisor.saved import MANIFEST
 
         if (name, entry.kind) == (VM, "directory"):

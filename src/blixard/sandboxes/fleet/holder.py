@@ -31,6 +31,7 @@ from blixard.errors import (
 )
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.protocol.boxes import DELETE_SANDBOX, PAUSE_SANDBOX, SANDBOX, CreateSandboxRequest
+from blixard.sandboxes.agent.messages import encode
 from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
 from blixard.sandboxes.fleet.link import Stream, Tasks, race
@@ -38,7 +39,6 @@ from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, from_stamp
 from blixard.sandboxes.fleet.worker_calls import Copies, WorkerCalls
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import EVICT, FORGET_ALL, HostCall, HostReply, PortCall, decode_request
-from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import CANCELLED, NO_MEMORY, PAUSE_ONE, SandboxRecord, format_expiry
 from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import SandboxRun

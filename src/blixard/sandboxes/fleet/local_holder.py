@@ -17,13 +17,13 @@ from blixard.domain.event import SandboxEvent
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.errors import BlixardError, SandboxNotFound, StoreFull, StoreUnavailable
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxState, SandboxView
+from blixard.sandboxes.agent.messages import encode
 from blixard.sandboxes.fleet.holder import RECONCILE_SECONDS, Holder
 from blixard.sandboxes.fleet.placement import LOCAL, has_path_grants
 from blixard.sandboxes.fleet.rows import SandboxRow
 from blixard.sandboxes.fleet.store import HostStore, P, R
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.host_calls import DRAIN, HostCall
-from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.run import FREE_SPACE_HINT
 from blixard.system.filesystem import is_full

@@ -33,7 +33,7 @@ PAUSE_SECONDS = 0.02
 """Minimum time between claims, because a busy store changes constantly."""
 _SPEC = JobSpec(
     name="sandbox",
-    payload=FunctionPayload(function="blixard.sandboxes.keeper:keep"),
+    payload=FunctionPayload(function="blixard.sandboxes.agent.keeper:keep"),
     retry=RetryPolicy(max_lost=0),
     tags=(TURN_TAG,),
 )

@@ -19,12 +19,12 @@ from blixard.domain.rules.namespaces import ALL_NAMESPACES, SharedGrants
 from blixard.domain.spec import get_secret_names
 from blixard.domain.worker import RunStart
 from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, LeaseLost, NotFound, SandboxNotFound
+from blixard.sandboxes.agent.messages import encode
 from blixard.sandboxes.fleet.link import Stream
 from blixard.sandboxes.fleet.placement import LOCAL, SandboxOffer
 from blixard.sandboxes.fleet.rows import Checkpoint, KeptCopy, SandboxRow, SandboxRows
 from blixard.sandboxes.fleet.run_jobs import HIDDEN_SPEC, lease_queued_job
 from blixard.sandboxes.host_calls import HostReply
-from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.request import to_job_spec
 

@@ -9,8 +9,8 @@ import msgspec
 
 import blixard
 from blixard.execution.backends.contract import MountedImage
-from blixard.execution.backends.microvm.persistent import link_or_copy
-from blixard.sandboxes.messages import ContextPython
+from blixard.execution.vm.backend.persistent import link_or_copy
+from blixard.sandboxes.agent.messages import ContextPython
 from blixard.system.filesystem import write_private
 
 _RECORD = "image.json"

@@ -11,8 +11,8 @@ from blixard.domain.rules.limits import MIB
 from blixard.domain.values.vm_snapshot import VmSnapshot
 from blixard.errors import InvalidRequest, NotSupportedHere
 from blixard.execution.backends.contract import BackendSettings
-from blixard.execution.backends.microvm.persistent import STATE_DISK, copy_sparse, link_or_copy
-from blixard.execution.backends.microvm.plan import vm_memory_mb
+from blixard.execution.vm.backend.persistent import STATE_DISK, copy_sparse, link_or_copy
+from blixard.execution.vm.backend.plan import vm_memory_mb
 from blixard.execution.vm.hypervisor.saved import discard_suspended
 from blixard.execution.vm.service import VmService
 from blixard.sandboxes.copies import temporary_directory

@@ -22,15 +22,16 @@ from blixard.domain.network.offline import fail_fast_environment
 from blixard.domain.payload import CommandPayload
 from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, MachineLost, NotFound, StoreFull, Unavailable
 from blixard.execution.backends.contract import BackendSettings, Execution, OutputStream
-from blixard.execution.backends.microvm.persistent import PersistentVm, VmSize
 from blixard.execution.backends.network.package_index import allow_pip, find_portable_pip
 from blixard.execution.backends.outcomes import AttemptRefused
 from blixard.execution.backends.sandbox.plan import HOME, WORK
+from blixard.execution.vm.backend.persistent import PersistentVm, VmSize
 from blixard.execution.vm.guest.protocol import VERSION
 from blixard.execution.vm.hypervisor.saved import is_suspended
 from blixard.execution.vm.manager import VmManager
 from blixard.protocol.boxes import ProgramState
-from blixard.sandboxes import e2b, messages, records
+from blixard.sandboxes import e2b, records
+from blixard.sandboxes.agent import messages
 from blixard.sandboxes.cells import CellContexts, SavedContexts
 from blixard.sandboxes.images import PinnedImage
 from blixard.sandboxes.programs import SandboxProgram, SavedProgram
@@ -201,7 +202,7 @@ class VmRun(SandboxRun):
         arguments = msgspec.json.encode([self.image and self.image.python, mounts, pip]).decode()
         defaults = fail_fast_environment(grants) | e2b.get_e2b_environment(self.record)
         environment = {"HOME": HOME, **defaults, **spec.environment, **self._secrets}
-        payload = CommandPayload(argv=("blixard.sandboxes.vm.agent:keep", arguments))
+        payload = CommandPayload(argv=("blixard.sandboxes.agent.in_vm:keep", arguments))
         spec = msgspec.structs.replace(spec, payload=payload, grants=grants, environment=environment)
         return Execution(ref=self._ref, spec=spec, image=self.image.mounted if self.image else None, keys=self._keys)
 

@@ -115,7 +115,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True):
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """The result of ``inside.measure``."""
+    """The result of ``e2b_helper.measure``."""
 
     cpus: float
     memory: int

@@ -14,8 +14,8 @@ from unittest.mock import Mock
 import pytest
 
 from blixard.domain.rules.limits import MAX_ARTIFACTS_BYTES
-from blixard.execution.backends.microvm import files
-from blixard.execution.backends.microvm.files import (
+from blixard.execution.vm.backend import files
+from blixard.execution.vm.backend.files import (
     ChangedFileWriter,
     FileSource,
     FileTransferError,

@@ -9,7 +9,7 @@ from blixard.domain.lease import AttemptRef
 from blixard.domain.payload import CommandPayload, ScriptPayload
 from blixard.domain.spec import JobSpec
 from blixard.execution.backends.contract import BackendSettings, Execution
-from blixard.execution.backends.microvm.plan import GUEST_MEMORY_MB, plan_job
+from blixard.execution.vm.backend.plan import GUEST_MEMORY_MB, plan_job
 
 
 def test_a_small_script_needs_the_same_machine_as_a_command(tmp_path: Path) -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from blixard.domain.network.host import parse_host
 from blixard.errors import MachineLost
-from blixard.execution.backends.microvm.relay import Relay
 from blixard.execution.vm.agent_link import AgentLink
+from blixard.execution.vm.backend.relay import Relay
 
 
 class LostLink:

@@ -19,11 +19,11 @@ from blixard.domain.requirements import Isolation, JobRequirements, VmMode
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError, NotEnoughMemory, VmUnavailable
 from blixard.execution.backends.contract import BackendSettings, Execution, OutputStream, StopReason
-from blixard.execution.backends.microvm import MicroVmBackend, backend
-from blixard.execution.backends.microvm import run as run_module
-from blixard.execution.backends.microvm.files import ChangedFileWriter
-from blixard.execution.backends.microvm.modules import ModuleSource
 from blixard.execution.vm.agent_link import AgentLink
+from blixard.execution.vm.backend import MicroVmBackend, backend
+from blixard.execution.vm.backend import run as run_module
+from blixard.execution.vm.backend.files import ChangedFileWriter
+from blixard.execution.vm.backend.modules import ModuleSource
 from blixard.execution.vm.guest.protocol import (
     CHUNK_BYTES,
     WINDOW,

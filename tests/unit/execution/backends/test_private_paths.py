@@ -9,8 +9,8 @@ from blixard.domain.lease import AttemptRef
 from blixard.domain.payload import CommandPayload
 from blixard.domain.spec import JobSpec
 from blixard.execution.backends.contract import BackendSettings, Execution
-from blixard.execution.backends.microvm.files import ChangedFileWriter
-from blixard.execution.backends.microvm.plan import plan_job
+from blixard.execution.vm.backend.files import ChangedFileWriter
+from blixard.execution.vm.backend.plan import plan_job
 from blixard.execution.vm.guest.protocol import EntryKind, FileEntry, Malformed
 
 

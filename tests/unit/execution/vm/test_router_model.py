@@ -13,7 +13,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invaria
 from blixard.domain.requirements import VmMode
 from blixard.domain.vm import VmState
 from blixard.errors import MachineLost
-from blixard.execution.vm.disks import VmDisks
+from blixard.execution.backends.vm_disks import VmDisks
 from blixard.execution.vm.lease import VmRequirements
 from blixard.execution.vm.messages import (
     AbandonRoute,

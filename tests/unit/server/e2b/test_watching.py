@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from blixard.sandboxes.files import Uploads
-from blixard.sandboxes.messages import WriteChunk
-from blixard.server.e2b.inside import CHANGED, CREATED, REMOVED, RENAMED, WRITTEN, DirectoryWatcher
+from blixard.sandboxes.agent.e2b_helper import CHANGED, CREATED, REMOVED, RENAMED, WRITTEN, DirectoryWatcher
+from blixard.sandboxes.agent.files import Uploads
+from blixard.sandboxes.agent.messages import WriteChunk
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import subprocess
 import msgspec
 
 from blixard.errors import InvalidRequest
-from blixard.sandboxes import files, messages
+from blixard.sandboxes.agent import files, messages
 from blixard.server.mcp.copying.copy_in import copy_in
 from blixard.server.mcp.copying.copy_out import copy_out
 from blixard.server.mcp.copying.record_store import RecordStore

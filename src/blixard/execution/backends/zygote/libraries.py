@@ -47,7 +47,7 @@ class LibraryShadowed(Exception):
 
 def next_preload_memory_limit(held: Iterable[int]) -> int:
     """Return the memory limit for another preloading process, given what the others hold. Raises ``OSError``."""
-    from blixard.execution.vm.hypervisor.host_memory import available_mb  # Imported lazily: only needed here.
+    from blixard.system.available_memory import available_mb  # Imported lazily: only needed here.
 
     others = sum(held)
     return min(MAX_LOADED_BYTES, int((available_mb() * MIB + others) * MAX_SHARE) - others)

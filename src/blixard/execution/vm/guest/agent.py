@@ -54,7 +54,7 @@ MODULES = (
     *("asyncio", "base64", "collections", "csv", "datetime", "decimal", "functools", "glob", "hashlib", "itertools"),
     *("json", "logging", "math", "pathlib", "pickle", "random", "re", "shutil", "socket", "statistics", "string"),
     *("subprocess", "tempfile", "threading", "traceback", "typing", "urllib.parse", "uuid", "zlib", "msgspec"),
-    *("site", "blixard.sdk.app", "blixard.execution.vm.guest.wasm_job", "blixard.sandboxes.vm.agent"),
+    *("site", "blixard.sdk.app", "blixard.execution.vm.guest.wasm_job", "blixard.sandboxes.agent.in_vm"),
 )
 """Preloaded modules: most jobs import them, and they are slow to load under emulation."""
 _SOURCE = b"""

@@ -19,12 +19,12 @@ import msgspec
 from blixard.errors import MachineLost, NotFound, NotSupportedHere, StoreUnavailable
 from blixard.execution.backends.findings import ProbeCache, file_stamp
 from blixard.execution.backends.sandbox.known_host import fingerprint
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 from blixard.execution.vm.hypervisor.accelerator import describe_cpu, describe_host
 from blixard.execution.vm.hypervisor.confinement import Confinement, Program
 from blixard.execution.vm.hypervisor.contract import Accelerator, HypervisorInfo, Machine, MachineShape, Template
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, copy_data, create_memory, seal_memory
-from blixard.execution.vm.hypervisor.host_memory import available_mb, require_memory
+from blixard.execution.vm.hypervisor.host_memory import require_memory
 from blixard.execution.vm.hypervisor.launch import MachineLaunch, describe_origin
 from blixard.execution.vm.hypervisor.machine import ConfinedMachine
 from blixard.execution.vm.hypervisor.orphans import kill_orphans
@@ -46,6 +46,7 @@ from blixard.execution.vm.hypervisor.saved import (
 )
 from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.image.manifest import sync
+from blixard.system.available_memory import available_mb
 from blixard.system.filesystem import translate_os_errors
 from blixard.system.threads import finish_in_thread
 

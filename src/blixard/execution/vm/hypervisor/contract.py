@@ -10,7 +10,7 @@ from typing import Protocol
 
 import msgspec
 
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 from blixard.execution.vm.image.guest_image import GuestImage
 
 

@@ -9,7 +9,7 @@ import platform
 from pathlib import Path
 
 from blixard.errors import NotSupportedHere
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 from blixard.execution.vm.guest.protocol import DISKS, VSOCK_VARIABLE
 from blixard.execution.vm.hypervisor.accelerator import check_kvm_device
 from blixard.execution.vm.hypervisor.base import BaseHypervisor, OnLoaded

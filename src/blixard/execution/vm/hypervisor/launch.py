@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from blixard.errors import MachineLost, NotEnoughMemory, NotSupportedHere
-from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
 from blixard.execution.vm.guest.protocol import DISKS, INBOX_BYTES
 from blixard.execution.vm.hypervisor.confinement import NOBODY, Confinement
 from blixard.execution.vm.hypervisor.contract import Accelerator, MachineShape

@@ -57,7 +57,7 @@ def _gather(package: Path) -> list[str]:
     collector = _ModuleCollector(package)
     for path in sorted((package / "execution/vm/guest").rglob("*.py")):
         collector.follow(_module_name(path, package), inside_functions=True)
-    for module in (*IMPORTED_BY_JOBS, "blixard.sandboxes.vm.agent"):
+    for module in (*IMPORTED_BY_JOBS, "blixard.sandboxes.agent.in_vm"):
         collector.follow(module, inside_functions=False)
     return [str(path.relative_to(package)) for path in collector.paths()]
 

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from blixard.config.settings import Settings
 from blixard.errors import MachineLost, NotFound, NotSupportedHere
+from blixard.execution.backends.vm_disks import VmDisks
 from blixard.execution.vm import setup
-from blixard.execution.vm.disks import VmDisks
 from blixard.execution.vm.hypervisor import accelerator, base, firecracker
 from blixard.execution.vm.hypervisor.confinement import FIRECRACKER, LINKS, Confinement, read_version
 from blixard.execution.vm.hypervisor.contract import MachineShape

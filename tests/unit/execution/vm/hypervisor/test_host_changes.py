@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from blixard.errors import NotFound, NotSupportedHere
-from blixard.execution.vm.disks import VmDisks
+from blixard.execution.backends.vm_disks import VmDisks
 from blixard.execution.vm.hypervisor import accelerator
 from blixard.execution.vm.hypervisor.confinement import QEMU, Confinement
 from blixard.execution.vm.hypervisor.contract import MachineShape

@@ -21,15 +21,10 @@ from blixard.execution.vm.hypervisor.accelerator import (
     save_cached,
 )
 from blixard.execution.vm.hypervisor.confinement import QEMU, read_version
-from blixard.execution.vm.hypervisor.host_memory import (
-    MACHINE_OVERHEAD_MB,
-    UNLIMITED,
-    available_mb,
-    list_cgroup_headroom,
-    require_memory,
-)
+from blixard.execution.vm.hypervisor.host_memory import MACHINE_OVERHEAD_MB, require_memory
 from blixard.execution.vm.hypervisor.machine import MAX_TAIL_BYTES, OutputTail, describe_exit_status
 from blixard.execution.vm.hypervisor.orphans import LOCK, kill_orphans
+from blixard.system.available_memory import UNLIMITED, available_mb, list_cgroup_headroom
 from blixard.system.locks import FileLock, is_free
 
 

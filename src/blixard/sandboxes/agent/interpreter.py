@@ -34,8 +34,8 @@ from blixard.execution.backends.executor.calls import format_traceback, safe_str
 from blixard.execution.backends.executor.shutdown import finalize_process
 from blixard.execution.backends.generators import seed_generators
 from blixard.execution.backends.sandbox.kernel import close_all_except
-from blixard.sandboxes.child import raise_oom_score
-from blixard.sandboxes.messages import (
+from blixard.sandboxes.agent.child import raise_oom_score
+from blixard.sandboxes.agent.messages import (
     CellOutput,
     ContextPython,
     ProgramEnded,
@@ -45,10 +45,10 @@ from blixard.sandboxes.messages import (
     encode_frame,
     take_messages,
 )
-from blixard.sandboxes.notebook.commands import dedent, run_magic, translate
-from blixard.sandboxes.notebook.display import IPythonStub
-from blixard.sandboxes.notebook.kernels import KernelError, Kernels
-from blixard.sandboxes.notebook.results import ExtraResults, is_instance
+from blixard.sandboxes.agent.notebook.commands import dedent, run_magic, translate
+from blixard.sandboxes.agent.notebook.display import IPythonStub
+from blixard.sandboxes.agent.notebook.kernels import KernelError, Kernels
+from blixard.sandboxes.agent.notebook.results import ExtraResults, is_instance
 
 PACKAGE_DIR = f"{Path(__file__).parent}{os.sep}"
 AGENT_FD = 3

@@ -27,9 +27,6 @@ from blixard.execution.backends.executor.messages import (
     CallResult,
     decode_result,
 )
-from blixard.execution.backends.microvm.files import ChangedFileWriter
-from blixard.execution.backends.microvm.plan import JobPlan
-from blixard.execution.backends.microvm.relay import start_relay
 from blixard.execution.backends.outcomes import format_save_error
 from blixard.execution.backends.processors import set_vm_priority
 from blixard.execution.backends.readiness import wait_until_ready
@@ -38,6 +35,9 @@ from blixard.execution.backends.task_backend import TaskAttempt, TaskRunner
 from blixard.execution.backends.wasm.messages import CompileReport, RunReport, decode_report
 from blixard.execution.backends.zygote.messages import SpawnFailed, decode_failure
 from blixard.execution.vm.agent_link import GuestChannel, GuestExit
+from blixard.execution.vm.backend.files import ChangedFileWriter
+from blixard.execution.vm.backend.plan import JobPlan
+from blixard.execution.vm.backend.relay import start_relay
 from blixard.execution.vm.guest.protocol import (
     MAX_PACKET_BYTES,
     WINDOW_BYTES,

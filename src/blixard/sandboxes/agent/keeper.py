@@ -23,10 +23,10 @@ from typing import Any
 from blixard.domain.artifact import KEEP_TMP_VARIABLE, OUTPUT_VARIABLE, STARTUP_VARIABLE
 from blixard.errors import is_disk_full
 from blixard.execution.backends.sandbox.plan import IMAGE
-from blixard.sandboxes import files, messages, snapshots
-from blixard.sandboxes.child import READ_BYTES, Child
-from blixard.sandboxes.contexts import InterpreterContexts
-from blixard.sandboxes.port_relay import PortRelay
+from blixard.sandboxes.agent import files, messages, snapshots
+from blixard.sandboxes.agent.child import READ_BYTES, Child
+from blixard.sandboxes.agent.contexts import InterpreterContexts
+from blixard.sandboxes.agent.port_relay import PortRelay
 from blixard.system.garbage import LARGE_BLOCK_BYTES, REUSE_SECONDS, raise_dynamic_thresholds, trim_heap
 
 GATHER_SECONDS = 0.005

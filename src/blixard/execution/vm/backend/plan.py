@@ -17,14 +17,14 @@ from blixard.execution.backends.contract import BackendSettings, Execution, Moun
 from blixard.execution.backends.environment import SYSTEM_PATH, job_variables
 from blixard.execution.backends.executor.messages import CallBatch, encode
 from blixard.execution.backends.files.placeholders import check_placeholder
-from blixard.execution.backends.microvm.files import FileSource, FileTransferError, FileUpload, collect_files
 from blixard.execution.backends.outcomes import AttemptRefused, refused_outcome
 from blixard.execution.backends.processors import get_cpu_limit
 from blixard.execution.backends.requests import build_executor_call, command_args, encode_python_task, find_placeholders
 from blixard.execution.backends.sandbox.layout import is_subpath
 from blixard.execution.backends.sandbox.plan import CODE, HOME, OWN_WORK, TEMPORARY, WORK
+from blixard.execution.backends.vm_disks import NO_DISKS
 from blixard.execution.vm.agent_link import GuestBind, GuestLimits, JobOrder
-from blixard.execution.vm.disks import NO_DISKS
+from blixard.execution.vm.backend.files import FileSource, FileTransferError, FileUpload, collect_files
 from blixard.execution.vm.guest.protocol import DISKS, TELL
 from blixard.execution.vm.lease import DEFAULT_IMAGE, VmRequirements
 

@@ -16,7 +16,7 @@ import msgspec
 
 from blixard.domain.cell import CHART_TYPE, COLUMNS_TYPE
 from blixard.domain.rules.limits import MAX_CELL_RESULT_BYTES
-from blixard.sandboxes.notebook.charts import count_points, describe_figure
+from blixard.sandboxes.agent.notebook.charts import count_points, describe_figure
 
 MAX_VALUES = 100_000
 MAX_SAVED_IMAGES = 10

@@ -10,7 +10,7 @@ import selectors
 import socket
 from collections.abc import Callable
 
-from blixard.sandboxes.messages import IS_CLOSED, IS_OPEN, ConnectPort
+from blixard.sandboxes.agent.messages import IS_CLOSED, IS_OPEN, ConnectPort
 
 READ_BYTES = 256 * 1024
 MAX_READS_PER_EVENT = 8

@@ -9,8 +9,6 @@ import msgspec
 from blixard.domain.payload import WasmPayload
 from blixard.domain.requirements import Isolation
 from blixard.execution.backends.contract import BackendSettings, Execution
-from blixard.execution.backends.microvm.files import FileSource
-from blixard.execution.backends.microvm.plan import Grant, JobPlan, complete_plan
 from blixard.execution.backends.outcomes import AttemptRefused, lost_outcome
 from blixard.execution.backends.sandbox.plan import CODE
 from blixard.execution.backends.wasm.compilation import ModuleCompiler
@@ -20,6 +18,8 @@ from blixard.execution.backends.wasm.messages import encode
 from blixard.execution.backends.wasm.module_cache import CompiledModule, ModuleCache
 from blixard.execution.backends.wasm.preparation import module_path, plan_call, prepare_sandbox
 from blixard.execution.vm.agent_link import JobOrder
+from blixard.execution.vm.backend.files import FileSource
+from blixard.execution.vm.backend.plan import Grant, JobPlan, complete_plan
 
 ARTEFACT = "artefact"
 """The artifact's name in the job's code directory. It needs no mount there, so a prestarted guest process can run it.

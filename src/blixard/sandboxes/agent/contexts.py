@@ -14,9 +14,9 @@ from collections.abc import Callable
 import msgspec
 
 from blixard.execution.backends import linux
-from blixard.sandboxes import messages
-from blixard.sandboxes.child import READ_BYTES, drain_pipe
-from blixard.sandboxes.interpreter import run_interpreter
+from blixard.sandboxes.agent import messages
+from blixard.sandboxes.agent.child import READ_BYTES, drain_pipe
+from blixard.sandboxes.agent.interpreter import run_interpreter
 
 SEND_SECONDS = 10.0
 """Timeout for sending a cell to an idle interpreter."""

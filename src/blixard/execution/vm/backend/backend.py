@@ -23,16 +23,16 @@ from blixard.errors import (
 )
 from blixard.execution.backends.contract import BackendInfo, BackendSettings, Execution, OutputStream
 from blixard.execution.backends.files.workspace import remove_tree
-from blixard.execution.backends.microvm.outcomes import build_outcome
-from blixard.execution.backends.microvm.plan import JobPlan, plan_job
-from blixard.execution.backends.microvm.run import Run
 from blixard.execution.backends.outcomes import AttemptRefused, lost_outcome, refused_outcome
 from blixard.execution.backends.readiness import run_until_stopped, wait_for_first
 from blixard.execution.backends.task_backend import TaskAttempt, TaskBackend
+from blixard.execution.vm.backend.outcomes import build_outcome
+from blixard.execution.vm.backend.plan import JobPlan, plan_job
+from blixard.execution.vm.backend.run import Run
 from blixard.execution.vm.lease import TooLarge, VmLease, VmLeaser, VmRequirements
 
 if TYPE_CHECKING:
-    from blixard.execution.backends.microvm.modules import ModuleSource
+    from blixard.execution.vm.backend.modules import ModuleSource
 
 ACQUIRE_TIMEOUT = 20.0
 """How long an unstarted job waits for host memory, or for a failing VM type to recover, before it is requeued.
@@ -110,7 +110,7 @@ class MicroVmBackend(TaskBackend):
             raise AttemptRefused(refused_outcome("NotSupportedHere", message, hint=hint))
         if isinstance(execution.spec.payload, WasmPayload):
             if self._modules is None:
-                from blixard.execution.backends.microvm.modules import ModuleSource
+                from blixard.execution.vm.backend.modules import ModuleSource
 
                 self._modules = ModuleSource(self.settings)
             return await self._modules.plan(execution, execution.spec.payload)

@@ -17,7 +17,7 @@ import termios
 from collections.abc import Callable
 
 from blixard.execution.backends import linux
-from blixard.sandboxes.messages import (
+from blixard.sandboxes.agent.messages import (
     TERMINAL_WINDOW,
     AgentMessage,
     InputConsumed,

@@ -15,8 +15,8 @@ import msgspec
 from blixard.domain.job_io.report_line import REPORT_VARIABLE
 from blixard.execution.backends.sandbox import kernel
 from blixard.execution.vm.guest.runner import DAEMON_GROUP
-from blixard.sandboxes import keeper, messages
-from blixard.sandboxes.child import get_environment
+from blixard.sandboxes.agent import keeper, messages
+from blixard.sandboxes.agent.child import get_environment
 
 CONNECT_INTERVAL = 0.02
 CPU_SAMPLES = 5

@@ -13,7 +13,6 @@ from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.limits import MAX_NAME_LENGTH
 from blixard.execution.backends.attempt import Attempt
 from blixard.execution.backends.contract import BackendSettings, Execution
-from blixard.execution.backends.microvm.run import LastPacket, Run
 from blixard.execution.backends.outcomes import (
     RAISE_MEMORY_LIMIT,
     fail_on_save_error,
@@ -28,6 +27,7 @@ from blixard.execution.backends.wasm.messages import RunReport
 from blixard.execution.backends.wasm.outcomes import outcome_from_report
 from blixard.execution.backends.zygote.messages import SpawnFailed
 from blixard.execution.vm.agent_link import GuestError, GuestExit
+from blixard.execution.vm.backend.run import LastPacket, Run
 
 MISUSED = "the job wrote to file descriptor 3, which is reserved for Blixard"
 MAX_REPORTED_CONFLICTS = 10

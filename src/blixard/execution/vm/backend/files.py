@@ -21,7 +21,8 @@ import msgspec
 from blixard.domain.artifact import OUTPUT
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.files.output_limits import make_sparse
-from blixard.execution.backends.microvm.host_files import (
+from blixard.execution.backends.sandbox.layout import is_subpath
+from blixard.execution.vm.backend.host_files import (
     DIRECTORY_FLAGS,
     MODE,
     chmod_directory,
@@ -31,8 +32,7 @@ from blixard.execution.backends.microvm.host_files import (
     open_file,
     remove,
 )
-from blixard.execution.backends.microvm.seen_files import DATABASE_SUFFIX, SeenFiles, Version, read_digest
-from blixard.execution.backends.sandbox.layout import is_subpath
+from blixard.execution.vm.backend.seen_files import DATABASE_SUFFIX, SeenFiles, Version, read_digest
 from blixard.execution.vm.guest.protocol import (
     MAX_ENTRIES,
     EntryKind,

@@ -20,8 +20,8 @@ from collections.abc import Iterator
 
 from blixard.domain.rules.limits import KIB, MIB
 from blixard.execution.backends.sandbox.plan import HOME, TEMPORARY, WORK
-from blixard.sandboxes import messages
-from blixard.sandboxes.files import list_mount_points
+from blixard.sandboxes.agent import messages
+from blixard.sandboxes.agent.files import list_mount_points
 
 ROOTS = (WORK, HOME)
 MIN_ENTRY_BYTES = 4 * KIB

@@ -20,7 +20,7 @@ from typing import IO, NamedTuple
 import msgspec
 
 from blixard.domain.rules.limits import MAX_DIRECTORY_ENTRIES, MAX_FILES_PER_REQUEST, SMALL_FILE_BYTES
-from blixard.sandboxes import messages
+from blixard.sandboxes.agent import messages
 
 MAX_UPLOADS = 16
 """Maximum number of concurrent chunked uploads. Starting another discards the oldest."""

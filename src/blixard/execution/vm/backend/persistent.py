@@ -15,11 +15,11 @@ from blixard.domain.grants import Grants
 from blixard.domain.rules.limits import MIB
 from blixard.errors import MachineLost
 from blixard.execution.backends.contract import BackendSettings, Execution, MountedImage
-from blixard.execution.backends.microvm.backend import run_setup_job
-from blixard.execution.backends.microvm.plan import plan_job
-from blixard.execution.backends.microvm.relay import GuestConnection, Relay, start_relay
 from blixard.execution.backends.sandbox.host_forwarder import copy_stream
-from blixard.execution.vm.disks import VmDisks
+from blixard.execution.backends.vm_disks import VmDisks
+from blixard.execution.vm.backend.backend import run_setup_job
+from blixard.execution.vm.backend.plan import plan_job
+from blixard.execution.vm.backend.relay import GuestConnection, Relay, start_relay
 from blixard.execution.vm.hypervisor.guest_memory import copy_data
 from blixard.execution.vm.hypervisor.saved import discard_suspended
 from blixard.execution.vm.image.ext4 import create_empty_disk

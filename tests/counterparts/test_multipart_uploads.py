@@ -14,7 +14,7 @@ import pytest
 from blixard.core.storage.files import multipart, silence
 from blixard.domain.rules.limits import MIB
 from blixard.errors import StoreUnavailable
-from blixard.infrastructure import open_blob_store
+from blixard.infrastructure.stores import open_blob_store
 from blixard.protocol.transport.tasks import cancel_all
 from tests.counterparts.install import install
 from tests.counterparts.object_rig import object_server

@@ -15,7 +15,7 @@ from blixard.execution.vm.agent_link import connect
 from blixard.execution.vm.guest.protocol import VSOCK_PORT
 from blixard.execution.vm.hypervisor.contract import MachineShape
 from blixard.execution.vm.image.store import ImageStore
-from blixard.infrastructure import create_hypervisor
+from blixard.infrastructure.vms import create_hypervisor
 from tests.kvm.host import DATA_DIR, HYPERVISORS, SECONDS, SETTINGS, blixard
 from tests.waiting import until
 

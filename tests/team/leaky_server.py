@@ -34,7 +34,7 @@ def open_up(statement: Statement) -> Statement:
 
 
 if __name__ == "__main__":
-    from blixard import infrastructure
+    from blixard.infrastructure import stores
 
-    vars(infrastructure)["SqliteDatabase"] = LeakyDatabase
+    vars(stores)["SqliteDatabase"] = LeakyDatabase
     sys.exit(serve_rig.main())

@@ -333,7 +333,8 @@ def _read(path: str) -> str:
 def _check_backends(invocation: Invocation) -> Iterator[CheckResult]:
     from blixard.execution.backends.contract import BackendSettings
     from blixard.execution.worker.microvm import VM_ISOLATIONS, UnavailableVmBackend
-    from blixard.infrastructure import WORKER_TYPES, ProductionInfrastructureFactory
+    from blixard.infrastructure import ProductionInfrastructureFactory
+    from blixard.infrastructure.workers import WORKER_TYPES
 
     factory = ProductionInfrastructureFactory(invocation.config.settings)
     with tempfile.TemporaryDirectory(prefix="blixard-doctor-") as scratch:
@@ -356,7 +357,7 @@ def _check_vms(invocation: Invocation) -> Iterator[CheckResult]:
     from blixard.cli.local_vms import vm_directory
     from blixard.execution.vm.image.store import ImageStore
     from blixard.execution.vm.setup import PROCESSOR, list_missing
-    from blixard.infrastructure import hypervisor_name
+    from blixard.infrastructure.vms import hypervisor_name
 
     settings, name = invocation.config.settings, "virtual machines"
     if settings.vm.skip:
@@ -387,7 +388,7 @@ def _check_vms(invocation: Invocation) -> Iterator[CheckResult]:
 def _check_hypervisor(invocation: Invocation, directory: Path) -> CheckResult:
     """Clone a VM, as every job does, because a hypervisor that starts may still fail to clone."""
     from blixard.execution.backends.findings import ProbeCache
-    from blixard.infrastructure import create_hypervisor
+    from blixard.infrastructure.vms import create_hypervisor
 
     name = "hypervisor"
 

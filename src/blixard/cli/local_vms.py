@@ -84,7 +84,7 @@ def ensure_image(invocation: Invocation, requirements: JobRequirements) -> bool:
     if invocation.is_served or not IS_LINUX:
         return True
     from blixard.execution.vm.image.store import ImageStore
-    from blixard.infrastructure import find_missing_for_vms
+    from blixard.infrastructure.vms import find_missing_for_vms
 
     settings = invocation.config.settings
     store = ImageStore(vm_directory(invocation) / "images")
@@ -108,7 +108,7 @@ def build_image(invocation: Invocation) -> str:
     from blixard.cli.views.build_view import show_build
     from blixard.execution.vm.image.builder import ensure_default_image
     from blixard.execution.vm.image.store import ImageStore
-    from blixard.infrastructure import FIRECRACKER, hypervisor_name
+    from blixard.infrastructure.vms import FIRECRACKER, hypervisor_name
 
     needs_vsock = hypervisor_name(invocation.config.settings) == FIRECRACKER
     with show_build(quiet=invocation.quiet) as progress:

@@ -137,7 +137,7 @@ def test_vm_jobs_need_a_hypervisor(doctor, monkeypatch):
 @pytest.mark.integration
 def test_no_warning_without_qemu(shell, monkeypatch, caplog):
     fail_at(monkeypatch, "")
-    monkeypatch.setattr("blixard.infrastructure.find_missing_for_vms", lambda _: "no QEMU")
+    monkeypatch.setattr("blixard.infrastructure.vms.find_missing_for_vms", lambda _: "no QEMU")
     monkeypatch.setattr(checks, "_check_vms", lambda _: ())
     said = shell.run("doctor")
     assert "no QEMU" in said.out

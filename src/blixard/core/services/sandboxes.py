@@ -1,4 +1,4 @@
-"""The interface to persistent sandboxes. ``infrastructure.py`` supplies the implementation that runs them."""
+"""The interface to persistent sandboxes. ``infrastructure`` supplies the implementation that runs them."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from blixard.core.storage.recovery.backup import BackupManifest, make_backup, re
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job import NewJob
 from blixard.errors import ConfigError, Conflict, StoreFull, StoreUnavailable
-from blixard.infrastructure import open_blob_store
+from blixard.infrastructure.stores import open_blob_store
 from blixard.protocol.jobs import SubmitRequest
 from tests.conformance.services.worker import NAMESPACE, make_spec
 from tests.migrated_store import copy_migrated_store

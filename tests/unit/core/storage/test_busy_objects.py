@@ -19,7 +19,7 @@ from obstore.store import MemoryStore, S3Store
 from blixard.core.storage.files import object_blobs, object_checks, silence
 from blixard.core.storage.files.object_blobs import ObjectBlobStore
 from blixard.errors import BlobNotFound, ConfigError, StoreFull, StoreUnavailable
-from blixard.infrastructure import open_blob_store
+from blixard.infrastructure.stores import open_blob_store
 from tests.waiting import PATIENCE, until_async
 
 LARGE = bytes(object_blobs.LARGE_BYTES + 1)

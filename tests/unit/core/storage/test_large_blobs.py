@@ -15,7 +15,7 @@ from blixard.core.storage.replication import blobs
 from blixard.core.storage.replication.http_peer import HttpPeer
 from blixard.domain.rules import limits
 from blixard.errors import LimitExceeded, StoreFull, StoreUnavailable
-from blixard.infrastructure import open_store_blobs
+from blixard.infrastructure.stores import open_store_blobs
 from blixard.server.api.peers import PeerApi
 from tests.unit.core.storage.three_nodes import make_nodes
 from tests.waiting import PATIENCE, until_async

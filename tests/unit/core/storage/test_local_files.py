@@ -24,7 +24,7 @@ from blixard.core.storage.files.object_blobs import ObjectBlobStore
 from blixard.domain.job_io.log import LogRecord
 from blixard.domain.rules.limits import MAX_QUARANTINE_SECONDS
 from blixard.errors import BlobNotFound, ConfigError, StoreFull, StoreUnavailable
-from blixard.infrastructure import open_blob_store
+from blixard.infrastructure.stores import open_blob_store
 from tests.ports import refusing_port
 from tests.waiting import PATIENCE
 

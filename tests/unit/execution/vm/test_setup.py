@@ -15,7 +15,7 @@ from blixard.execution.vm import setup
 from blixard.execution.vm.hypervisor import confinement
 from blixard.execution.vm.image.tools import Tools
 from blixard.execution.vm.setup import check_host, describe_missing, find_manager, install_missing, list_missing
-from blixard.infrastructure import find_missing_for_vms
+from blixard.infrastructure.vms import find_missing_for_vms
 
 PROGRAMS = {"qemu-system-x86_64", "mmdebstrap", "apt-get", "dpkg-deb", "mke2fs"}
 

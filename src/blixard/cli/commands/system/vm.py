@@ -75,7 +75,7 @@ def _format_row(vm: VmView) -> tuple[str, ...]:
 )
 def setup(ctx: Context) -> int:
     from blixard.cli.local_vms import build_image, step_reporter
-    from blixard.infrastructure import create_hypervisor, find_missing_for_vms, hypervisor_name
+    from blixard.infrastructure.vms import create_hypervisor, find_missing_for_vms, hypervisor_name
 
     invocation = ctx.obj
     report = step_reporter(invocation.quiet)

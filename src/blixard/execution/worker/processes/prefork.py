@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from blixard.execution.worker.processes.process import PreforkedWorker
 
 SHARED = (
-    "blixard.infrastructure",
+    "blixard.infrastructure.factory",
     "blixard.core.services.control_plane",
     "blixard.core.services.jobs.job_commands",
     "blixard.core.services.jobs.submissions",

@@ -11,7 +11,7 @@ from blixard.config.recorded import RECORD_NAME
 from blixard.core.services.guards import blob_location
 from blixard.core.services.object_store import migrate_blobs
 from blixard.errors import ConfigError
-from blixard.infrastructure import open_store_blobs
+from blixard.infrastructure.stores import open_store_blobs
 
 
 @pytest.mark.parametrize("url", ["memory://", "file://{}/blobs"])

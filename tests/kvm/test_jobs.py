@@ -11,8 +11,8 @@ import pytest
 import wasmtime
 
 from blixard.config.settings import Settings
+from blixard.execution.guest.protocol import VSOCK_PORT
 from blixard.execution.vm.agent_link import connect
-from blixard.execution.vm.guest.protocol import VSOCK_PORT
 from blixard.execution.vm.hypervisor.contract import MachineShape
 from blixard.execution.vm.image.store import ImageStore
 from blixard.infrastructure.vms import create_hypervisor

@@ -14,6 +14,7 @@ from importlib import metadata
 from pathlib import Path
 
 from blixard.core.cluster.binding import find_cache
+from blixard.execution.images.runtime import MIN_PYTHON
 from tests.cache import CACHE
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -92,6 +93,16 @@ def download_msgspec() -> Path:
     download = (sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:", "--python-version=3.11")
     directory = create_once("msgspec-3.11", wanted, lambda directory: output(*download, "--dest", directory, wanted))
     return next(directory.glob("*.whl"))
+
+
+def install_for_oldest_python(*packages: str) -> Path:
+    """Return a directory with the pinned versions of these packages, for the oldest Python that a job may have."""
+
+    def install(directory: Path) -> None:
+        options = ("--python-version", MIN_PYTHON, "--constraint", CONSTRAINTS, "--no-compile-bytecode")
+        pip_install(Path(sys.prefix), "--target", directory, *options, *packages)
+
+    return create_once(f"python-{MIN_PYTHON}-{'-'.join(packages)}", CONSTRAINTS.read_text(), install)
 
 
 def install_commit(commit: str, name: str = "release") -> Path:

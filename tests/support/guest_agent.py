@@ -8,18 +8,18 @@ import mmap
 import socket
 from typing import Any
 
-from blixard.execution.vm.agent_link import (
-    AgentLink,
-    GuestChannel,
-    JobOrder,
-)
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.protocol import (
     INBOX_BYTES,
     MAX_TO_GUEST_BYTES,
     VERSION,
     FrameKind,
     FrameReader,
     encode_frame,
+)
+from blixard.execution.vm.agent_link import (
+    AgentLink,
+    GuestChannel,
+    JobOrder,
 )
 from tests.waiting import PATIENCE
 

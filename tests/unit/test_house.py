@@ -14,6 +14,7 @@ from pathlib import Path
 
 from blixard import __version__, errors
 from blixard.config.schema import all_keys
+from blixard.execution.vm.image.guest_code import JOB_PACKAGES, LIBRARY, find_guest_code
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
@@ -242,6 +243,26 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
     graph = {name: imports(path) & names.keys() for name, path in names.items()}
     assert graph["blixard.execution.backends.runner"] >= {"blixard.execution.backends.attempt"}
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle
+
+
+def test_the_boundary_around_a_jobs_code_is_the_same_everywhere() -> None:
+    tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
+    [contract] = [each for each in tools["importlinter"]["contracts"] if each["name"].startswith("a job imports")]
+    assert contract["source_modules"] == [f"blixard.{name}" for name in JOB_PACKAGES]
+
+    shipped = {ROOT / "src" / entry.path.removeprefix(f"{LIBRARY}/") for entry in find_guest_code()} & set(SOURCES)
+    forbidden = [ROOT / "src" / name.replace(".", "/") for name in contract["forbidden_modules"]]
+    others = [path.with_suffix("") for path in SOURCES if path not in shipped]
+    assert [path for path in others if not any(map(path.is_relative_to, forbidden))] == []
+
+    patterns = tools["ruff"]["per-file-target-version"]
+    kept_old = {path for pattern in patterns for each in expand_braces(pattern) for path in ROOT.glob(each)}
+    assert kept_old & set(SOURCES) == shipped | set((ROOT / "src/blixard/django").rglob("*.py"))
+
+
+def expand_braces(pattern: str) -> list[str]:
+    choices = re.fullmatch(r"(.*){(.*)}(.*)", pattern)
+    return [choices[1] + each + choices[3] for each in choices[2].split(",")] if choices else [pattern]
 
 
 def calls_when_loaded(tree: ast.Module) -> Iterator[str]:

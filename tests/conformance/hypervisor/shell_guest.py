@@ -49,7 +49,7 @@ done
 """
 RELAY = b"""
 import os, select
-from blixard.execution.vm.guest.port import accept_host, listen_for_host
+from blixard.execution.guest.port import accept_host, listen_for_host
 listener, host = listen_for_host(), None
 while True:
     ready = select.select([listener] if host is None else [listener, host, 0], [], [])[0]

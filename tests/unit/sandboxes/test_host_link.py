@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from blixard.errors import NotFound, Unavailable
-from blixard.execution.vm.guest import protocol
+from blixard.execution.guest import protocol
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.sandboxes.agent.messages import encode, encode_frame
 from blixard.sandboxes.fleet import host_link

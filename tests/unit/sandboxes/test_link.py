@@ -6,7 +6,7 @@ import ssl
 
 import pytest
 
-from blixard.execution.vm.guest.protocol import WINDOW_BYTES, FrameKind
+from blixard.execution.guest.protocol import WINDOW_BYTES, FrameKind
 from blixard.protocol.transport.connections import make_ssl_context
 from blixard.sandboxes.fleet import link as module
 from blixard.sandboxes.fleet.dialing import Dialer

@@ -14,7 +14,7 @@ import msgspec
 
 from blixard.errors import MachineLost, WrongPhase
 from blixard.execution.backends.sandbox.plan import ImagePython
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.protocol import (
     CHUNK_BYTES,
     INBOX,
     INBOX_BYTES,

@@ -18,9 +18,9 @@ import msgspec
 from blixard import errors
 from blixard.domain.vm import VmState, VmView
 from blixard.errors import BlixardError, InternalError, ServerUnreachable
+from blixard.execution.guest.protocol import DataStream
 from blixard.execution.vm.agent_link import AgentLink, GuestProgram, ProgramOrder
 from blixard.execution.vm.coordinator import VmEvent
-from blixard.execution.vm.guest.protocol import DataStream
 from blixard.system.local_peers import PeerKind, identify_unix_peer, peer_rejected_error
 from blixard.system.unix_sockets import short_path
 

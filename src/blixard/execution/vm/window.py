@@ -1,10 +1,10 @@
-"""The flow control of ``guest/protocol.py``, for the links to guests and to workers."""
+"""The flow control of ``execution/guest/protocol.py``, for the links to guests and to workers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from blixard.execution.vm.guest.protocol import WINDOW, WINDOW_BYTES, Malformed
+from blixard.execution.guest.protocol import WINDOW, WINDOW_BYTES, Malformed
 
 
 class Window:

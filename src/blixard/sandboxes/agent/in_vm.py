@@ -14,7 +14,7 @@ import msgspec
 
 from blixard.domain.job_io.report_line import REPORT_VARIABLE
 from blixard.execution.backends.sandbox import kernel
-from blixard.execution.vm.guest.runner import DAEMON_GROUP
+from blixard.execution.guest.runner import DAEMON_GROUP
 from blixard.sandboxes.agent import keeper, messages
 from blixard.sandboxes.agent.child import get_environment
 

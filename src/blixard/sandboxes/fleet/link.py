@@ -18,7 +18,7 @@ import msgspec
 
 from blixard.domain.rules.limits import KIB, MIB
 from blixard.errors import BlixardError
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.protocol import (
     MAX_CHANNEL,
     PACKET_HEAD,
     WINDOW_BYTES,

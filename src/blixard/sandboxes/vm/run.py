@@ -25,8 +25,8 @@ from blixard.execution.backends.contract import BackendSettings, Execution, Outp
 from blixard.execution.backends.network.package_index import allow_pip, find_portable_pip
 from blixard.execution.backends.outcomes import AttemptRefused
 from blixard.execution.backends.sandbox.plan import HOME, WORK
+from blixard.execution.guest.protocol import VERSION
 from blixard.execution.vm.backend.persistent import PersistentVm, VmSize
-from blixard.execution.vm.guest.protocol import VERSION
 from blixard.execution.vm.hypervisor.saved import is_suspended
 from blixard.execution.vm.manager import VmManager
 from blixard.protocol.boxes import ProgramState

@@ -14,6 +14,8 @@ from unittest.mock import Mock
 import pytest
 
 from blixard.domain.rules.limits import MAX_ARTIFACTS_BYTES
+from blixard.execution.guest.files import ChangedFiles
+from blixard.execution.guest.protocol import EntryKind, EntryReader, FileEntry, Malformed, encode_attributes
 from blixard.execution.vm.backend import files
 from blixard.execution.vm.backend.files import (
     ChangedFileWriter,
@@ -22,8 +24,6 @@ from blixard.execution.vm.backend.files import (
     FileUpload,
     collect_files,
 )
-from blixard.execution.vm.guest.files import ChangedFiles
-from blixard.execution.vm.guest.protocol import EntryKind, EntryReader, FileEntry, Malformed, encode_attributes
 
 
 def entry(kind: int, path: str, body: bytes = b"", mode: int = 0o644) -> bytes:

@@ -19,12 +19,7 @@ from blixard.domain.requirements import Isolation, JobRequirements, VmMode
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError, NotEnoughMemory, VmUnavailable
 from blixard.execution.backends.contract import BackendSettings, Execution, OutputStream, StopReason
-from blixard.execution.vm.agent_link import AgentLink
-from blixard.execution.vm.backend import MicroVmBackend, backend
-from blixard.execution.vm.backend import run as run_module
-from blixard.execution.vm.backend.files import ChangedFileWriter
-from blixard.execution.vm.backend.modules import ModuleSource
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.protocol import (
     CHUNK_BYTES,
     WINDOW,
     WINDOW_BYTES,
@@ -33,6 +28,11 @@ from blixard.execution.vm.guest.protocol import (
     FileEntry,
     FrameKind,
 )
+from blixard.execution.vm.agent_link import AgentLink
+from blixard.execution.vm.backend import MicroVmBackend, backend
+from blixard.execution.vm.backend import run as run_module
+from blixard.execution.vm.backend.files import ChangedFileWriter
+from blixard.execution.vm.backend.modules import ModuleSource
 from blixard.execution.vm.lease import TooLarge, VmLease, VmRequirements
 from tests.support.guest_agent import Agent, make_world
 from tests.waiting import PATIENCE

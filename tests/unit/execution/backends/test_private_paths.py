@@ -9,9 +9,9 @@ from blixard.domain.lease import AttemptRef
 from blixard.domain.payload import CommandPayload
 from blixard.domain.spec import JobSpec
 from blixard.execution.backends.contract import BackendSettings, Execution
+from blixard.execution.guest.protocol import EntryKind, FileEntry, Malformed
 from blixard.execution.vm.backend.files import ChangedFileWriter
 from blixard.execution.vm.backend.plan import plan_job
-from blixard.execution.vm.guest.protocol import EntryKind, FileEntry, Malformed
 
 
 @pytest.fixture

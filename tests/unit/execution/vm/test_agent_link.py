@@ -11,6 +11,17 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from blixard.errors import MachineLost, WrongPhase
+from blixard.execution.guest.protocol import (
+    INBOX,
+    INBOX_BYTES,
+    MAX_TO_HOST_BYTES,
+    VERSION,
+    WINDOW,
+    WINDOW_BYTES,
+    DataStream,
+    FrameKind,
+    encode_frame,
+)
 from blixard.execution.vm.agent_link import (
     INBOX_MIN_BYTES,
     MAX_CHANNELS,
@@ -21,17 +32,6 @@ from blixard.execution.vm.agent_link import (
     connect,
     new_identity,
     run_program,
-)
-from blixard.execution.vm.guest.protocol import (
-    INBOX,
-    INBOX_BYTES,
-    MAX_TO_HOST_BYTES,
-    VERSION,
-    WINDOW,
-    WINDOW_BYTES,
-    DataStream,
-    FrameKind,
-    encode_frame,
 )
 from blixard.execution.vm.hypervisor.contract import Machine
 from tests.support.guest_agent import Ears, World, make_world

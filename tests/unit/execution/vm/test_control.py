@@ -13,6 +13,7 @@ import pytest
 
 from blixard.domain.vm import VmState
 from blixard.errors import Conflict, ServerUnreachable, VmNotFound
+from blixard.execution.guest.protocol import DataStream
 from blixard.execution.vm.agent_link import GuestError, GuestExit, ProgramOrder
 from blixard.execution.vm.control import (
     ControlClient,
@@ -27,7 +28,6 @@ from blixard.execution.vm.control import (
     StopOne,
 )
 from blixard.execution.vm.coordinator import VmEvent
-from blixard.execution.vm.guest.protocol import DataStream
 from blixard.execution.vm.owner import CONTROL, live_owners
 from blixard.execution.vm.service import VmService
 from tests.unit.execution.vm.rig import Rig, make_config, running, service

@@ -391,6 +391,8 @@ def _missing_module_hint(error: ModuleNotFoundError, name: str, root: str | None
             "PackageNotFoundError, or install the package in the worker's environment (install your own from its "
             "directory)"
         )
+    if name == "blixard":
+        return "a job in a virtual machine has Blixard's SDK and adapters, but not its server, store or test doubles"
     own = "your own files are uploaded if the job's file imports them, or with --include (in Python: include=[…])"
     if root is not None and any(os.path.exists(os.path.join(root, part, name)) for part in ("", ELSEWHERE)):
         return own

@@ -22,6 +22,14 @@ from blixard.domain.artifact import OUTPUT
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.files.output_limits import make_sparse
 from blixard.execution.backends.sandbox.layout import is_subpath
+from blixard.execution.guest.protocol import (
+    MAX_ENTRIES,
+    EntryKind,
+    EntryWriter,
+    FileEntry,
+    Malformed,
+    encode_attributes,
+)
 from blixard.execution.vm.backend.host_files import (
     DIRECTORY_FLAGS,
     MODE,
@@ -33,14 +41,6 @@ from blixard.execution.vm.backend.host_files import (
     remove,
 )
 from blixard.execution.vm.backend.seen_files import DATABASE_SUFFIX, SeenFiles, Version, read_digest
-from blixard.execution.vm.guest.protocol import (
-    MAX_ENTRIES,
-    EntryKind,
-    EntryWriter,
-    FileEntry,
-    Malformed,
-    encode_attributes,
-)
 
 MAX_SENT_BYTES = 4096 * MIB
 """Limit on the combined size of a job's code, inputs and granted files, which are copied into the VM's memory."""

@@ -23,9 +23,9 @@ from blixard.execution.backends.requests import build_executor_call, command_arg
 from blixard.execution.backends.sandbox.layout import is_subpath
 from blixard.execution.backends.sandbox.plan import CODE, HOME, OWN_WORK, TEMPORARY, WORK
 from blixard.execution.backends.vm_disks import NO_DISKS
+from blixard.execution.guest.protocol import DISKS, TELL
 from blixard.execution.vm.agent_link import GuestBind, GuestLimits, JobOrder
 from blixard.execution.vm.backend.files import FileSource, FileTransferError, FileUpload, collect_files
-from blixard.execution.vm.guest.protocol import DISKS, TELL
 from blixard.execution.vm.lease import DEFAULT_IMAGE, VmRequirements
 
 GUEST_MEMORY_MB = 64

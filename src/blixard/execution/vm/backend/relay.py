@@ -12,8 +12,8 @@ from blixard.domain.network.host import Host, parse_host
 from blixard.errors import MachineLost
 from blixard.execution.backends.contract import BackendSettings, Execution
 from blixard.execution.backends.sandbox.host_forwarder import HostForwarder, build_listeners, render_hosts_file
+from blixard.execution.guest.protocol import DataStream
 from blixard.execution.vm.agent_link import AcceptOrder, AgentLink, ListenOrder
-from blixard.execution.vm.guest.protocol import DataStream
 
 
 def start_relay(

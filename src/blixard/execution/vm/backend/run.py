@@ -34,11 +34,7 @@ from blixard.execution.backends.runner import MAX_UNSENT_REPLIES
 from blixard.execution.backends.task_backend import TaskAttempt, TaskRunner
 from blixard.execution.backends.wasm.messages import CompileReport, RunReport, decode_report
 from blixard.execution.backends.zygote.messages import SpawnFailed, decode_failure
-from blixard.execution.vm.agent_link import GuestChannel, GuestExit
-from blixard.execution.vm.backend.files import ChangedFileWriter
-from blixard.execution.vm.backend.plan import JobPlan
-from blixard.execution.vm.backend.relay import start_relay
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.protocol import (
     MAX_PACKET_BYTES,
     WINDOW_BYTES,
     DataStream,
@@ -46,6 +42,10 @@ from blixard.execution.vm.guest.protocol import (
     PacketAssembler,
     encode_packet,
 )
+from blixard.execution.vm.agent_link import GuestChannel, GuestExit
+from blixard.execution.vm.backend.files import ChangedFileWriter
+from blixard.execution.vm.backend.plan import JobPlan
+from blixard.execution.vm.backend.relay import start_relay
 from blixard.execution.vm.lease import VmLease
 from blixard.system.threads import finish_in_thread
 

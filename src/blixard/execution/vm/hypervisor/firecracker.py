@@ -10,7 +10,7 @@ from pathlib import Path
 
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
-from blixard.execution.vm.guest.protocol import DISKS, VSOCK_VARIABLE
+from blixard.execution.guest.protocol import DISKS, VSOCK_VARIABLE
 from blixard.execution.vm.hypervisor.accelerator import check_kvm_device
 from blixard.execution.vm.hypervisor.base import BaseHypervisor, OnLoaded
 from blixard.execution.vm.hypervisor.confinement import FIRECRACKER, LINKS, Confinement, can_access_sandboxes

@@ -15,7 +15,7 @@ import httptools
 import msgspec
 
 from blixard.errors import MachineLost, NotSupportedHere
-from blixard.execution.vm.guest.protocol import VSOCK_HANDSHAKE, VSOCK_PORT
+from blixard.execution.guest.protocol import VSOCK_HANDSHAKE, VSOCK_PORT
 from blixard.execution.vm.hypervisor.confinement import LINKS, SOCKETS, find_child
 from blixard.execution.vm.hypervisor.firecracker_versions import recommend_version
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory, free_zero_chunks, read_all

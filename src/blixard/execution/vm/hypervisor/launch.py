@@ -16,7 +16,7 @@ import msgspec
 
 from blixard.errors import MachineLost, NotEnoughMemory, NotSupportedHere
 from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
-from blixard.execution.vm.guest.protocol import DISKS, INBOX_BYTES
+from blixard.execution.guest.protocol import DISKS, INBOX_BYTES
 from blixard.execution.vm.hypervisor.confinement import NOBODY, Confinement
 from blixard.execution.vm.hypervisor.contract import Accelerator, MachineShape
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory

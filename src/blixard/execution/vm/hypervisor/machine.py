@@ -19,7 +19,7 @@ from typing import TypeVar
 
 from blixard.errors import MachineLost
 from blixard.execution.backends import linux
-from blixard.execution.vm.guest.protocol import INBOX_BYTES
+from blixard.execution.guest.protocol import INBOX_BYTES
 from blixard.execution.vm.hypervisor.confinement import kill_group
 from blixard.execution.vm.hypervisor.launch import MachineFiles, MachineLaunch
 from blixard.execution.vm.hypervisor.trimming import TRIM_INTERVAL, MemoryTrimmer

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from blixard.errors import ImageNotFound, is_disk_full
-from blixard.execution.vm.guest.protocol import VERSION as PROTOCOL
+from blixard.execution.guest.protocol import VERSION as PROTOCOL
 from blixard.execution.vm.image.guest_image import INITRD, KERNEL, ROOT, GuestImage
 from blixard.execution.vm.image.manifest import ImageManifest
 from blixard.execution.vm.image.parts import BUSYBOX, MODULES, PartBuilder, publish
@@ -83,7 +83,7 @@ class ImageBuilder:
         Raises ``InvalidRequest`` (unavailable package or requirement), ``NotSupportedHere`` (missing tool),
         ``Unavailable`` (no network, or disk full) or ``BuildStopped``.
         """
-        recipe = ImageRecipe(check_spec(spec), self._store.findings, vsock=vsock)
+        recipe = ImageRecipe(check_spec(spec), vsock=vsock)
         try:
             return self._find(recipe) or self._build_and_name(recipe, _ProgressMeter(progress))
         except OSError as error:
@@ -93,7 +93,7 @@ class ImageBuilder:
 
     def renew(self, manifest: ImageManifest, progress: Progress) -> GuestImage:
         """Return an unnamed image with this image's parts and the current guest code. Raises like ``build``."""
-        recipe = ImageRecipe(manifest.spec, self._store.findings, manifest.inputs)
+        recipe = ImageRecipe(manifest.spec, manifest.inputs)
         with self._store.lock(self._stop):
             return self._find_or_build(recipe, _ProgressMeter(progress))
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
-from blixard.execution.backends.findings import ProbeCache
-from blixard.execution.vm.guest.protocol import VERSION as PROTOCOL
+from blixard.execution.guest.protocol import VERSION as PROTOCOL
 from blixard.execution.vm.image.cpio import CpioEntry, write_archive
 from blixard.execution.vm.image.guest_code import find_guest_code, init_script
 from blixard.execution.vm.image.python_packages import pinned_agent_packages
@@ -23,21 +22,13 @@ class ImageRecipe:
     second.
     """
 
-    def __init__(
-        self,
-        spec: ImageSpec,
-        findings: ProbeCache | None = None,
-        parts: Mapping[str, str] = {},
-        *,
-        vsock: bool = True,
-    ) -> None:
+    def __init__(self, spec: ImageSpec, parts: Mapping[str, str] = {}, *, vsock: bool = True) -> None:
         """``parts`` holds the inputs of an existing image whose kernel and root file system should be reused.
 
         Without ``vsock``, the boot part is the one of earlier releases, which lacks the drivers for Firecracker.
         """
         self._vsock = vsock
         self.spec = spec
-        self._findings = findings
         self._parts = parts
 
     @cached_property
@@ -79,4 +70,4 @@ class ImageRecipe:
 
     @cached_property
     def _code(self) -> bytes:
-        return write_archive([CpioEntry("init", init_script(), 0o755), *find_guest_code(self._findings)])
+        return write_archive([CpioEntry("init", init_script(), 0o755), *find_guest_code()])

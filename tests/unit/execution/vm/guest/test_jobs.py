@@ -14,10 +14,10 @@ from typing import Any  # decoded JSON
 import pytest
 
 from blixard.execution.backends.executor.messages import NUMBER_BYTES, STDOUT_TAG
-from blixard.execution.vm.guest.jobs import GuestJob
-from blixard.execution.vm.guest.protocol import DataStream, FrameKind
-from blixard.execution.vm.guest.runner import Bind
-from blixard.execution.vm.guest.sandbox import GuestSandbox
+from blixard.execution.guest.jobs import GuestJob
+from blixard.execution.guest.protocol import DataStream, FrameKind
+from blixard.execution.guest.runner import Bind
+from blixard.execution.guest.sandbox import GuestSandbox
 
 
 class Room(GuestSandbox):

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.protocol import (
     CHUNK_BYTES,
     ENTRY,
     HEAD,

@@ -16,11 +16,11 @@ from unittest import mock
 
 import pytest
 
-from blixard.execution.vm.guest import sandbox as rooms
-from blixard.execution.vm.guest.agent import Agent
-from blixard.execution.vm.guest.jobs import GuestJob
-from blixard.execution.vm.guest.protocol import DataStream, EntryKind, FileEntry, FrameKind
-from blixard.execution.vm.guest.sandbox import GuestSandbox
+from blixard.execution.guest import sandbox as rooms
+from blixard.execution.guest.agent import Agent
+from blixard.execution.guest.jobs import GuestJob
+from blixard.execution.guest.protocol import DataStream, EntryKind, FileEntry, FrameKind
+from blixard.execution.guest.sandbox import GuestSandbox
 
 MIB = 1024 * 1024
 DISK, FILES = 2 * MIB, 100

@@ -49,8 +49,7 @@ class Builds:
             self.steps.append(step)
 
     def put_in_place(self, monkeypatch: pytest.MonkeyPatch) -> Builds:
-        # Finding our own code takes a good part of a second: test_guest_code.py looks at it.
-        monkeypatch.setattr(recipe, "find_guest_code", lambda _: (CpioEntry("guest/lib/start_agent.py", b"code"),))
+        monkeypatch.setattr(recipe, "find_guest_code", lambda: (CpioEntry("guest/lib/start_agent.py", b"code"),))
         monkeypatch.setattr(parts, "fetch_boot_files", self.fetch_boot_files)
         monkeypatch.setattr(parts, "build_root", self.build_root)
         return self

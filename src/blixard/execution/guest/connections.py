@@ -11,9 +11,9 @@ import socket
 from typing import Any, Protocol  # Any is used for decoded JSON.
 
 from blixard.execution.backends.sandbox.kernel import listen_locally
-from blixard.execution.vm.guest.channels import ChannelAgent, ChannelInput, ChannelOutput
-from blixard.execution.vm.guest.protocol import CHUNK_BYTES, KILL, WINDOW, DataStream, FrameKind
-from blixard.execution.vm.guest.root import HOSTS
+from blixard.execution.guest.channels import ChannelAgent, ChannelInput, ChannelOutput
+from blixard.execution.guest.protocol import CHUNK_BYTES, KILL, WINDOW, DataStream, FrameKind
+from blixard.execution.guest.root import HOSTS
 
 _EXIT_EVENT = {"event": "exited", "code": 0}
 

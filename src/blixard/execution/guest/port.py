@@ -7,7 +7,7 @@ import mmap
 import os
 import socket
 
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.protocol import (
     INBOX,
     INBOX_BYTES,
     MAX_PORT_WRITE,

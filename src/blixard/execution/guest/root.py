@@ -18,7 +18,7 @@ from blixard.execution.backends.sandbox.plan import (
     TEMPORARY,
     WORK,
 )
-from blixard.execution.vm.guest.protocol import DISKS
+from blixard.execution.guest.protocol import DISKS
 
 HOSTS, RESOLVER = f"{GENERATED}/etc/hosts", f"{GENERATED}/etc/resolv.conf"
 """/etc has symlinks to these, so that the agent never writes to a disk that may be full."""

@@ -11,7 +11,7 @@ import struct
 import time
 from typing import Any  # Any is used for decoded JSON.
 
-from blixard.execution.vm.guest.root import RESOLVER, add_host_name
+from blixard.execution.guest.root import RESOLVER, add_host_name
 
 RNDADDENTROPY = 0x40085203  # linux/random.h
 RNDRESEEDCRNG = 0x5207

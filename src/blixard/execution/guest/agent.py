@@ -21,13 +21,13 @@ from collections.abc import Callable, Iterator
 from typing import Any, NoReturn  # Any is used for decoded JSON.
 
 from blixard.execution.backends.executor.messages import CallBatch, CallSpec, ExecutorCall, encode
-from blixard.execution.vm.guest.channels import AgentProgram
-from blixard.execution.vm.guest.connections import Listeners, RelayedConnection, UnixConnection
-from blixard.execution.vm.guest.freezer import Freezer
-from blixard.execution.vm.guest.identity import apply_identity, prepare_identity, set_clock
-from blixard.execution.vm.guest.jobs import GuestJob
-from blixard.execution.vm.guest.port import Inbox, Port, accept_host, listen_for_host, open_port
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.channels import AgentProgram
+from blixard.execution.guest.connections import Listeners, RelayedConnection, UnixConnection
+from blixard.execution.guest.freezer import Freezer
+from blixard.execution.guest.identity import apply_identity, prepare_identity, set_clock
+from blixard.execution.guest.jobs import GuestJob
+from blixard.execution.guest.port import Inbox, Port, accept_host, listen_for_host, open_port
+from blixard.execution.guest.protocol import (
     VERSION,
     VSOCK_VARIABLE,
     DataStream,
@@ -38,8 +38,8 @@ from blixard.execution.vm.guest.protocol import (
     Malformed,
     encode_packet,
 )
-from blixard.execution.vm.guest.root import enter_disks
-from blixard.execution.vm.guest.sandbox import GuestSandbox, prepare_guest
+from blixard.execution.guest.root import enter_disks
+from blixard.execution.guest.sandbox import GuestSandbox, prepare_guest
 
 POLL_INTERVAL = 0.5
 """Polling interval for exited processes while channels are open, in case an event is missed."""
@@ -54,7 +54,7 @@ MODULES = (
     *("asyncio", "base64", "collections", "csv", "datetime", "decimal", "functools", "glob", "hashlib", "itertools"),
     *("json", "logging", "math", "pathlib", "pickle", "random", "re", "shutil", "socket", "statistics", "string"),
     *("subprocess", "tempfile", "threading", "traceback", "typing", "urllib.parse", "uuid", "zlib", "msgspec"),
-    *("site", "blixard.sdk.app", "blixard.execution.vm.guest.wasm_job", "blixard.sandboxes.agent.in_vm"),
+    *("site", "blixard.sdk.app", "blixard.execution.guest.wasm_job", "blixard.sandboxes.agent.in_vm"),
 )
 """Preloaded modules: most jobs import them, and they are slow to load under emulation."""
 _SOURCE = b"""

@@ -145,7 +145,7 @@ def _serve(channel: socket.socket, group: str) -> int:
             signal.signal(number, signal.SIG_DFL)
         _exit_with_failure(channel, execute(launch.argv, launch.environment))
     if launch.entry != PYTHON_ENTRY:
-        from blixard.execution.vm.guest.wasm_job import run_wasm  # an image may lack the Wasm runtime
+        from blixard.execution.guest.wasm_job import run_wasm  # an image may lack the Wasm runtime
 
         return run_wasm(channel)
     random.seed()  # otherwise all clones would share the template's state

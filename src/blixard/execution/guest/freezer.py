@@ -6,7 +6,7 @@ import contextlib
 import os
 import time
 
-from blixard.execution.vm.guest.sandbox import GROUPS
+from blixard.execution.guest.sandbox import GROUPS
 
 FREEZE_SECONDS = 2.0
 """How long to wait for system calls to end. A process whose call takes longer still stops before it runs again."""

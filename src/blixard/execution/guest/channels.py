@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import Any, Protocol  # Any is used for decoded JSON.
 
 from blixard.execution.backends.sandbox.kernel import close_all_except
-from blixard.execution.vm.guest.port import Port
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.port import Port
+from blixard.execution.guest.protocol import (
     CHUNK_BYTES,
     KILL,
     WINDOW,
@@ -23,7 +23,7 @@ from blixard.execution.vm.guest.protocol import (
     FrameKind,
     Malformed,
 )
-from blixard.execution.vm.guest.sandbox import GuestCgroup
+from blixard.execution.guest.sandbox import GuestCgroup
 
 _NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 _RESIZE = struct.Struct("<HH")

@@ -16,4 +16,4 @@ if __name__ == "__main__":  # never on import: the agent reconfigures the machin
     for directory in (*glob.glob("/usr/local/lib/python3.*/dist-packages"), "/usr/lib/python3/dist-packages"):
         site.addsitedir(directory)
 
-    runpy.run_module("blixard.execution.vm.guest.agent", run_name="__main__", alter_sys=True)
+    runpy.run_module("blixard.execution.guest.agent", run_name="__main__", alter_sys=True)

@@ -17,10 +17,10 @@ from blixard.execution.backends.leftover_processes import FINISH_SECONDS, format
 from blixard.execution.backends.packets import InvalidPacket, PacketReader, close_all, send_packet
 from blixard.execution.backends.sandbox.plan import WORK, ImagePython
 from blixard.execution.backends.zygote.messages import PYTHON_ENTRY, Launch, encode
-from blixard.execution.vm.guest.channels import ChannelAgent, ChannelInput, ChannelOutput
-from blixard.execution.vm.guest.files import ChangedFiles, FileExtractor, stream_output
-from blixard.execution.vm.guest.port import Inbox
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.channels import ChannelAgent, ChannelInput, ChannelOutput
+from blixard.execution.guest.files import ChangedFiles, FileExtractor, stream_output
+from blixard.execution.guest.port import Inbox
+from blixard.execution.guest.protocol import (
     CHUNK_BYTES,
     KILL,
     WINDOW,
@@ -30,8 +30,8 @@ from blixard.execution.vm.guest.protocol import (
     PacketAssembler,
     encode_packet,
 )
-from blixard.execution.vm.guest.runner import DAEMON_ENTRY, Bind
-from blixard.execution.vm.guest.sandbox import GuestSandbox, open_report_pipe
+from blixard.execution.guest.runner import DAEMON_ENTRY, Bind
+from blixard.execution.guest.sandbox import GuestSandbox, open_report_pipe
 from blixard.system.descriptors import count_unread
 
 MAX_UNSENT = 256

@@ -12,7 +12,7 @@ from blixard.execution.backends.files.output_files import find_files, open_file
 from blixard.execution.backends.files.output_limits import OutputLimitExceeded, read_sandbox_limits
 from blixard.execution.backends.files.output_links import format_link_placeholder, resolve_sandbox_link
 from blixard.execution.backends.sandbox.plan import INSIDE_ID
-from blixard.execution.vm.guest.protocol import (
+from blixard.execution.guest.protocol import (
     CHUNK_BYTES,
     EntryKind,
     EntryWriter,

@@ -14,9 +14,9 @@ from blixard.domain.artifact import OUTPUT
 from blixard.execution.backends.sandbox import kernel
 from blixard.execution.backends.sandbox.plan import HOME, INSIDE_ID, MAX_FILES, TEMPORARY, WORK
 from blixard.execution.backends.zygote.messages import OPEN_TO_JOB
-from blixard.execution.vm.guest.protocol import MAX_ENTRIES, TELL
-from blixard.execution.vm.guest.root import prepare_root
-from blixard.execution.vm.guest.runner import PRIVATE, Bind, become_runner
+from blixard.execution.guest.protocol import MAX_ENTRIES, TELL
+from blixard.execution.guest.root import prepare_root
+from blixard.execution.guest.runner import PRIVATE, Bind, become_runner
 
 BASE = "/run/blixard"
 GROUPS = "/sys/fs/cgroup"

@@ -106,8 +106,17 @@ def test_equal_nested_steps(site):
             assert run.result(timeout=PATIENCE) == ["outer of inner 1", "later"]
 
 
-@pytest.mark.parametrize("version", ["0.7.0"])
+@pytest.mark.parametrize("version", ["0.9.0"])
 def test_a_worker_that_is_too_old_exits_with_the_upgrade_path(site):
     site.serve("new")
     assert "docs/how-to/upgrade.md" in site.run("old", "blixard", "worker", fails=True, timeout=PATIENCE)
     assert site.get("workers") == []
+
+
+@pytest.mark.parametrize("version", ["0.9.0"])
+def test_a_worker_that_is_too_old_exits_when_its_server_is_upgraded(site):
+    old_server = site.serve("old")
+    old_worker = site.work("old")
+    stop(old_server)
+    site.serve("new")
+    assert old_worker.wait(PATIENCE) != 0

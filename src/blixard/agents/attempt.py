@@ -124,7 +124,7 @@ class Attempt:
         async def run(_key: object) -> object:
             token = _STEP_SCOPE.set(_Scope(key, Callers()))
             try:
-                # The adapter restores the types itself, and workers of release 0.9 can replay only plain JSON.
+                # The adapter restores the types itself.
                 return to_plain(await body(), name)
             finally:
                 _STEP_SCOPE.reset(token)

@@ -96,7 +96,6 @@ class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     checkpoint_metadata: str | None = None
     """The checkpoint's ``CheckpointMetadata`` as JSON."""
     age: RunAge = RunAge.STORED_EARLIER
-    """A server of 0.9 omits it."""
     types: str | None = None
     """The types that are stored beside the arguments."""
     has_emitted: bool = False

@@ -29,7 +29,7 @@ class Encoding(enum.StrEnum):
 
 
 def get_spec_encoding(declared: Encoding | None) -> Encoding:
-    """Return the encoding for a spec. The default, None, stores plain JSON, so that 0.9 can run its calls."""
+    """Return the encoding for a spec. The default, None, is stored as JSON, as in the specs of earlier releases."""
     return declared or Encoding.JSON
 
 

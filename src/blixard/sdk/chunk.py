@@ -12,7 +12,7 @@ import msgspec
 from blixard.domain.payload import Encoding
 from blixard.domain.values.call_values import Arguments, CallCodec
 from blixard.domain.values.converters import NotCarried
-from blixard.domain.values.typed_json import find_types, require_types
+from blixard.domain.values.typed_json import find_types
 from blixard.domain.values.typed_values import write_inline
 from blixard.job.context import convert_values
 from blixard.job.current import current_job
@@ -30,7 +30,7 @@ def encode_chunk(function: str, calls: Sequence[bytes], encoding: Encoding | Non
         arguments = [function, [args for args, _ in parts], parts[0][1]]
     if not any(types := list(map(find_types, calls))):
         return msgspec.json.encode([arguments, {}])
-    return require_types(msgspec.json.encode([[*arguments, types], {}]))
+    return msgspec.json.encode([[*arguments, types], {}])
 
 
 def call_chunk(

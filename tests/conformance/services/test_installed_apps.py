@@ -91,7 +91,6 @@ def project_worker(plane, session, times, names=None, app="shop"):
         pytest.param(("1", "shop"), ("2", "shop"), id="other"),
         pytest.param(("1", "shop"), ("1", "staging"), id="copy"),
         pytest.param(("1", "shop"), ("", "shop"), id="unmigrated"),
-        pytest.param(("1",), ("2", "shop"), id="beside-0.9"),
     ],
 )
 async def test_worker_with_another_database_is_refused(plane, clock, earlier, later):
@@ -119,7 +118,6 @@ async def test_worker_with_another_database_is_refused(plane, clock, earlier, la
         pytest.param(("", "shop"), ("1", "shop"), id="migrated-since"),
         pytest.param((None,), ("1", "shop"), id="was-unreachable"),
         pytest.param(("1", "shop"), (None,), id="is-unreachable"),
-        pytest.param(("1", "shop"), ("1",), id="of-0.9"),
         pytest.param(("1", "shop"), ("2", "blog", "blog"), id="other-app"),
     ],
 )

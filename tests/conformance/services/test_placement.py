@@ -13,7 +13,7 @@ from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules import placement
 from blixard.domain.spec import JobSpec
 from blixard.domain.worker import ROTATION_LABEL, Registration, WorkerOffer
-from blixard.errors import InvalidRequest, WorkerNotFound
+from blixard.errors import InvalidRequest, SessionExpired, WorkerNotFound
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, make_spec, submit
 from tests.support.services import pass_lease_time
@@ -241,10 +241,13 @@ async def test_a_job_with_a_newer_option_waits_for_a_worker_that_knows_it(plane:
     assert await claim(await join(plane, "newer")) == [job_id]
 
 
+LABELS_OF_0_9 = dict.fromkeys(placement.RELEASED_LABELS, "yes")
+
+
 @pytest.mark.parametrize(
     ("labels", "interpreter"),
-    [({}, "Python 3.11"), ({"blixard-0.2": "yes", "blixard-history-skips": "yes"}, "")],
-    ids=["0.1", "0.7"],
+    [({}, "Python 3.11"), ({"blixard-0.2": "yes", "blixard-history-skips": "yes"}, ""), (LABELS_OF_0_9, "Python 3.11")],
+    ids=["0.1", "0.7", "0.9"],
 )
 async def test_a_worker_that_is_too_old_is_refused(plane: ControlPlane, labels, interpreter) -> None:
     offer = msgspec.structs.replace(OFFER, labels=labels)
@@ -252,6 +255,16 @@ async def test_a_worker_that_is_too_old_is_refused(plane: ControlPlane, labels, 
         await plane.workers.register(NAMESPACE, Registration(name="old", offer=offer, interpreter=interpreter))
     assert f"install Blixard {__version__}" in caught.value.hint
     assert await plane.workers.workers(NAMESPACE) == []
+
+
+async def test_a_worker_that_is_too_old_cannot_keep_a_session_from_before_the_upgrade(plane: ControlPlane) -> None:
+    old = ScriptedWorker(plane, "session_old", msgspec.structs.replace(OFFER, labels=LABELS_OF_0_9))
+    sessions = plane._core.repositories.sessions
+    await sessions.add(NAMESPACE, old.session, Registration(name="old", offer=old.offer), plane.clock.now(), token="")
+    (job_id,) = await submit(plane)
+    with pytest.raises(SessionExpired):
+        await old.claim()
+    assert await claim(await join(plane, "new")) == [job_id]
 
 
 async def test_why_says_that_running_jobs_have_taken_the_room(plane: ControlPlane) -> None:

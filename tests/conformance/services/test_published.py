@@ -11,12 +11,11 @@ from blixard.core.storage.database import Statement
 from blixard.domain.quota import Quota
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_PUBLISHED_VALUE_BYTES
-from blixard.domain.rules.placement import RELEASED_LABELS
 from blixard.errors import InvalidRequest, JobNotFound, LeaseLost, LimitExceeded, NotSupportedHere
 from blixard.protocol.jobs.published import PublishedQuery
 from blixard.protocol.system import RemoveJobsRequest
 from blixard.protocol.workers import JobCallRequest
-from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, failed, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, failed, make_spec, submit
 
 RETRIED = make_spec(retry=RetryPolicy(retries=1, delay=0, jitter=0))
 
@@ -118,21 +117,6 @@ async def test_values_are_removed_with_their_job(plane, worker):
         await read(plane, job_id)
     for table in ("published_values", "published_totals", "live_jobs"):
         assert not await plane.database.read(Statement("rows", f"SELECT 1 FROM {table}"))
-
-
-@pytest.mark.parametrize("last_old_job", [0, 1000])
-async def test_no_old_worker_replays_a_job_that_has_published(plane, worker, last_old_job):
-    await plane.database.write(Statement("age", f"UPDATE old_jobs SET last_job = {last_old_job}"), {})
-    offer = msgspec.structs.replace(OFFER, labels=dict.fromkeys(RELEASED_LABELS, "yes"))
-    await (old := ScriptedWorker(plane, "session_old", offer)).register()
-    [job_id] = await submit(plane, spec=RETRIED)
-    ref = await worker.claim_one()
-    await put(worker, ref, "status", "paid")
-    await worker.finish(ref, failed())
-    await submit(plane, id="plain")
-    assert [job.ref.job_id for job in await old.claim(5)] == ["plain"]
-    assert await old.claim(5) == []
-    assert (await worker.claim_one()).job_id == job_id
 
 
 async def test_an_old_node_prevents_publishing(plane, worker, monkeypatch):

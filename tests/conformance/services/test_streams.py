@@ -137,15 +137,6 @@ async def test_a_refused_attempt_does_not_affect_the_others(plane, worker):
         await plane.streams.change(worker.session, [emitted(other, *range(MAX_BATCH_ITEMS + 1), number=3)])
 
 
-async def test_only_a_job_that_has_emitted_is_kept_from_old_workers(plane, worker):
-    await submit(plane, 2)
-    yielding, emitting = [job.ref for job in await worker.claim(2)]
-    await put(plane, worker, yielding, 0, "a")
-    await plane.streams.change(worker.session, [emitted(emitting, "a")])
-    marked = await plane.database.read(Statement("ids", "SELECT id FROM live_jobs JOIN jobs ON seq = job"))
-    assert [row[0] for row in marked] == [emitting.job_id]
-
-
 async def test_a_run_that_continues_for_ever_keeps_a_bounded_stream(plane, worker):
     (job_id,) = await submit(plane, spec=make_spec(workflow=True))
     per_history = MAX_STREAM_BYTES // MAX_STREAM_VALUE_BYTES - 6

@@ -1,11 +1,10 @@
-"""The store keeps types beside values, knows which runs are old, and keeps types from workers of 0.9."""
+"""The store keeps types beside values, and knows which runs are old."""
 
 import msgspec
 import pytest
 
 from blixard.core.storage.database import Statement
 from blixard.domain.job import NewJob
-from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.placement import RELEASED_LABELS
 from blixard.domain.rules.run_age import RunAge
@@ -18,15 +17,7 @@ from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, 
 
 TYPES = '[{"0":"Decimal"},{}]'
 DECIMAL = '"Decimal"'
-SUSPENDED = Outcome(kind=OutcomeKind.SUSPENDED, started_at=1, finished_at=2)
-
-
-@pytest.fixture
-async def old(plane):
-    offer = msgspec.structs.replace(OFFER, labels=dict.fromkeys(RELEASED_LABELS, "yes"))
-    worker = ScriptedWorker(plane, "session_old", offer)
-    await worker.register()
-    return worker
+LABELS_OF_0_9 = msgspec.json.encode(dict.fromkeys(RELEASED_LABELS, "yes")).decode()
 
 
 async def ask(worker, ref, kind, payload):
@@ -85,49 +76,32 @@ async def test_types_are_limited_and_deleted_with_their_job(plane, worker):
     assert [tuple(row) for row in await plane.database.read(count)] == [(0, 0)]
 
 
-async def test_only_plain_calls_reach_an_old_worker(plane, worker, old):
+async def test_a_claim_has_the_types_of_other_jobs_results(plane, worker):
     [source] = await submit(plane)
     await worker.finish(await worker.claim_one(), with_types(completed(b'"1"')))
-    await submit(plane, id="typed", types=TYPES)
-    await submit(plane, id="chained", after=[{"job": source}], results=[{"job": source, "path": [0, 0]}])
-    await submit(plane, id="plain")
-    assert [job.ref.job_id for job in await old.claim(5)] == ["plain"]
-    assert await old.claim(5) == []
-    claimed = await worker.claim(5)
-    assert [(job.ref.job_id, job.age, job.ref.attempt - job.unstarted_claims) for job in claimed] == [
-        ("typed", RunAge.CURRENT, 1),
-        ("chained", RunAge.CURRENT, 1),
-    ]
-    assert claimed[1].results[0].types == DECIMAL
+    await submit(plane, after=[{"job": source}], results=[{"job": source, "path": [0, 0]}])
+    [claim] = await worker.claim()
+    assert (claim.age, claim.results[0].types) == (RunAge.CURRENT, DECIMAL)
 
 
-async def test_a_history_with_types_stays_on_new_workers(plane, worker, old):
-    await submit(plane, spec=make_spec(retry=RetryPolicy(retries=1, delay=0, jitter=0)))
+async def test_steps_and_signals_keep_their_types(plane, worker):
+    [job_id] = await submit(plane, spec=make_spec(retry=RetryPolicy(retries=1, delay=0, jitter=0)))
     ref = await worker.claim_one()
     await ask(worker, ref, "step_done", {"position": 0, "name": "a", "started_at": 0, "value": "1", "types": DECIMAL})
     await worker.finish(ref, failed())
-    assert await old.claim() == []
-    assert (await ask(worker, await worker.claim_one(), "step", {"position": 0, "name": "a"}))["types"] == DECIMAL
-
-
-async def test_a_plain_history_reaches_an_old_worker(plane, worker, old):
-    [job_id] = await submit(plane, spec=make_spec(retry=RetryPolicy(retries=1, delay=0, jitter=0)))
-    ref = await worker.claim_one()
-    await ask(worker, ref, "step_done", {"position": 0, "name": "a", "started_at": 0, "value": "1"})
-    await worker.finish(ref, failed())
-    assert [job.ref.job_id for job in await old.claim()] == [job_id]
-
-
-async def test_a_signal_with_types_waits_for_a_new_worker(plane, worker, old):
-    [job_id] = await submit(plane)
-    ref, wait = await old.claim_one(), {"position": 0, "name": "n"}
     await send_decimal(plane, job_id)
-    assert not (await ask(old, ref, "wait", wait))["is_over"]
-    await old.finish(ref, SUSPENDED)
-    assert await old.claim() == []
-    [claim] = await worker.claim()
-    assert claim.age is RunAge.BEGUN_EARLIER
-    assert (await ask(worker, claim.ref, "wait", wait))["types"] == DECIMAL
+    ref = await worker.claim_one()
+    assert (await ask(worker, ref, "step", {"position": 0, "name": "a"}))["types"] == DECIMAL
+    assert (await ask(worker, ref, "wait", {"position": 1, "name": "n"}))["types"] == DECIMAL
+
+
+async def test_a_run_that_a_worker_of_0_9_has_begun_stays_old(plane, worker):
+    await submit(plane, spec=make_spec(retry=RetryPolicy(retries=1, delay=0, jitter=0)))
+    ref = await worker.claim_one()
+    await execute(plane, f"UPDATE sessions SET offer = json_set(offer, '$.labels', json('{LABELS_OF_0_9}'))")
+    await worker.finish(ref, failed())
+    await (new := ScriptedWorker(plane, "session_new", OFFER)).register()
+    assert [job.age for job in await new.claim()] == [RunAge.BEGUN_EARLIER]
 
 
 async def test_a_job_of_an_earlier_release_keeps_its_conversions_and_passes_them_on(plane, worker):

@@ -33,13 +33,6 @@ class WarningTopic(enum.StrEnum):
     """The quota that has suspended a workflow's latest attempt. Only ``why`` shows it."""
     OPEN_TRANSACTION = "open_transaction"
     OMITTED_LINKS = "omitted_links"
-    # Only workers of release 0.9 send the following ones.
-    TYPES = "types"
-    AMBIGUOUS_STEPS = "ambiguous_steps"
-    REPEATED_ENQUEUE = "repeated_enqueue"
-    UNREAD_FAILURE = "unread_failure"
-    ERROR_CLASS = "error_class"
-    UNIQUE_KEY = "unique_key"
 
 
 RESULT_TOPICS = frozenset(

@@ -21,11 +21,6 @@ def attach_types(data: bytes, types: str | None) -> bytes:
     return typed
 
 
-def require_types(arguments: bytes) -> bytes:
-    """Give a call empty types unless it has some, because a worker of 0.9 would get it wrong."""
-    return attach_types(arguments, find_types(arguments) or "[{},{}]")
-
-
 def find_types(data: bytes | None) -> str | None:
     return data.types if isinstance(data, TypedJson) else None
 

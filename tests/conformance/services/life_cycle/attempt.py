@@ -22,7 +22,7 @@ from blixard.domain.job_io.workflow_call import (
 )
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.rules.batch import batch_id, batch_job_id
-from blixard.domain.step import LONG_RUN_CALL, FindStep, Pause, StepAnswer, StepDone
+from blixard.domain.step import FindStep, Pause, StepAnswer, StepDone
 from blixard.errors import CallerError, LeaseLost
 from blixard.protocol.workers import JobCallRequest
 from tests.conformance.services.life_cycle import rules
@@ -177,7 +177,6 @@ class Attempt:
     async def continue_as_new(self):
         if self.job.history == 0:
             await self._wait_for_children()
-            await self._call(LONG_RUN_CALL, None)
             _, order = msgspec.json.decode(self.claimed.arguments)
             await self._call(WorkflowCall.CONTINUE, Continuation(msgspec.Raw(msgspec.json.encode([1, order]))))
             self.continues = True

@@ -9,7 +9,7 @@ import pytest
 import blixard
 from blixard import Image, Limit, RetryPolicy, Share
 from blixard.domain.identifiers.ids import TURN_TAG
-from blixard.domain.job_io.job_call import CHILD_OPTIONS, ChildRequest
+from blixard.domain.job_io.job_call import ChildRequest
 from blixard.domain.job_limits import LimitRule
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.options import OPTIONS
@@ -206,15 +206,6 @@ async def test_a_parent_from_before_0_10_passes_on_its_own_options(rig, capsys):
     child = await submit(rig, {"retries": 0, "unique_key": "key"}, retries=2)
     assert child.spec.retry.retries == 2
     assert "ignored options of " in capsys.readouterr().err
-
-
-async def test_a_worker_of_0_9_is_refused_options_that_it_would_drop(rig):
-    def body():
-        assert job().ask(CHILD_OPTIONS, {"retries": 2}) == []
-        with pytest.raises(InvalidRequest, match="cannot have its own delay: a worker before"):
-            job().ask(CHILD_OPTIONS, {"retries": 2, "delay": None})
-
-    await rig.result(body, workflow=False, retries=2)
 
 
 @pytest.mark.parametrize(

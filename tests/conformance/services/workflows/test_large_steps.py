@@ -1,4 +1,4 @@
-"""A step's result may be as large as a job's. It travels in parts, and no worker of 0.9 replays it."""
+"""A step's result may be as large as a job's. It travels in parts."""
 
 import asyncio
 from decimal import Decimal
@@ -8,10 +8,9 @@ import pytest
 
 import blixard
 from blixard.domain.rules.limits import MAX_RESULT_BYTES
-from blixard.domain.rules.placement import RELEASED_LABELS
 from blixard.domain.step import WHOLE_RESULT_BYTES, StepDone
 from blixard.errors import InvalidRequest
-from tests.conformance.services.worker import OFFER, ScriptedWorker, call, submit
+from tests.conformance.services.worker import ScriptedWorker, call, submit
 from tests.conformance.services.workflows.conftest import cluster_in_release, make_old, value_of
 from tests.conformance.services.workflows.jobs import calls
 
@@ -59,17 +58,6 @@ async def test_a_result_is_loaded_only_when_the_replay_reaches_it(rig):
 
     sleeping = await rig.run(body, workflow=False)
     assert value_of(await rig.advance(sleeping.id, 2)) == [0, 0, 2]
-
-
-async def test_an_old_worker_does_not_get_the_job(rig):
-    sleeping = await rig.run(lambda: [len(job().step("large", make_text, "a")), job().sleep(1)][0], workflow=False)
-    rig.clock.advance(2)
-    await rig.maintain()
-    labels = dict.fromkeys(RELEASED_LABELS, "yes")
-    old = ScriptedWorker(rig.plane, "session_old", msgspec.structs.replace(OFFER, labels=labels))
-    await old.register()
-    assert not await old.claim()
-    assert value_of(await rig.finish(sleeping.id)) == WHOLE_RESULT_BYTES
 
 
 async def test_a_job_of_an_earlier_release_keeps_its_limit(rig):

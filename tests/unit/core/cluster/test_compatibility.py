@@ -54,5 +54,5 @@ def test_loopback(host: str, expected: bool) -> None:
 
 def test_a_refused_node_gets_the_upgrade_path() -> None:
     with pytest.raises(Conflict, match="more than one release apart") as caught:
-        check_compatible("0.10.0", "0.8.0", 3)
+        check_compatible("0.11.0", "0.9.0", 3)
     assert "each minor version in turn, or stop all nodes" in caught.value.hint

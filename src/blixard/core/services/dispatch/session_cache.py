@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from blixard.core.storage.repositories.sessions import StoredSession
-from blixard.domain.rules.placement import SHARED, is_old_worker
+from blixard.domain.rules.placement import SHARED
 from blixard.domain.worker import SessionState
 
 
@@ -18,7 +18,6 @@ class SessionCache:
         self.owner = (stored.namespace, stored.token)
         self.is_shared = SHARED in stored.session.offer.labels
         """Whether the worker serves all namespaces."""
-        self.is_old = is_old_worker(stored.session.offer)
         self.namespace = None if self.is_shared else stored.namespace
         """The only namespace that the worker serves, if any."""
         self.has_synced = False

@@ -30,7 +30,6 @@ from blixard.domain.rules.child_options import (
 )
 from blixard.domain.rules.ignored_options import find_overridden, stored_options
 from blixard.domain.rules.limits import MAX_AFTER, MAX_NAME_LENGTH
-from blixard.domain.rules.run_age import RunAge
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import REOPENABLE
 from blixard.errors import Forbidden, IdTaken, InvalidRequest, LeaseLost, StepChanged
@@ -38,7 +37,6 @@ from blixard.protocol.jobs import SubmitRequest
 
 SUBMIT = "submit"
 EVENTS_PER_READ = 1_000
-OLD_WORKER = "a worker before release 0.10 gives a child the options of its parent"
 
 
 class ChildService:
@@ -68,8 +66,7 @@ class ChildService:
     async def check_options(self, call: LeasedCall) -> bytes:
         """Return the names of the requested options that a child would not inherit.
 
-        Workers of 0.9 make this call for every parent, because they cannot pass on a child's options. Raises
-        ``InvalidRequest`` for such options unless the parent was stored before 0.10, and as ``find_overridden`` does.
+        Only a parent that was stored before 0.10 makes this call. Raises as ``find_overridden`` does.
         """
         try:
             requested = msgspec.json.decode(call.payload, type=dict[str, object])
@@ -83,15 +80,7 @@ class ChildService:
             "wait_for_quota": False,
             "priority": parent.priority,
         }
-        may_ignore = await self._workflows.get_run_age(call.ref) is RunAge.STORED_EARLIER
-        ignored = find_overridden(requested, inherited, CHILD_INHERITS if may_ignore else OLD_WORKER)
-        if ignored and not may_ignore:
-            raise InvalidRequest(
-                f"the child job cannot have its own {', '.join(ignored)}: {OLD_WORKER}",
-                field=ignored[0],
-                hint="upgrade the worker, or declare the same options on the parent and the child",
-            )
-        return msgspec.json.encode(ignored)
+        return msgspec.json.encode(find_overridden(requested, inherited, CHILD_INHERITS))
 
     async def submit(self, call: LeasedCall) -> bytes:
         """Submit a child job that runs a function from the parent's code, and return its id. Idempotent per key.

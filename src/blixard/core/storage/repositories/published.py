@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from blixard.core.storage.database import Params, Row
-from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_text, encode, first_column
+from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_text, encode
 from blixard.core.storage.statements import Repository
 from blixard.domain.job_io.publication import Publication
 from blixard.domain.lease import AttemptRef
@@ -77,11 +77,6 @@ class PublishedRepository(Repository):
         """Return the indexes of the ``(namespace, id, key)`` whose job has that key, or is not running."""
         rows = await self._database.read(self._sql["find_published_keys"], {"readers": encode(readers)})
         return [as_int(row[0]) for row in rows]
-
-    async def list_live_jobs(self, namespace: str, ids: Sequence[str]) -> list[str]:
-        """Return those of the jobs that have made a call that release 0.9 lacks."""
-        params: Params = {"namespace": namespace, "ids": encode(ids)}
-        return first_column(await self._database.read(self._sql["list_live_jobs"], params))
 
 
 def _read_value(row: Row) -> PublishedValue:

@@ -50,8 +50,3 @@ WHERE NOT EXISTS (
     WHERE jobs.namespace = wanted.value ->> 0 AND jobs.id = wanted.value ->> 1 AND +jobs.state IN ('claimed', 'in_progress')
         AND NOT EXISTS (SELECT 1 FROM published_values AS v WHERE v.job = jobs.seq AND v.key = wanted.value ->> 2)
 );
-
--- name: list_live_jobs
--- Those of the jobs [id, …] that have made a call that release 0.9 lacks.
-SELECT j.id FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
-WHERE EXISTS (SELECT 1 FROM live_jobs WHERE job = j.seq);

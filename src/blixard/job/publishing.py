@@ -8,12 +8,11 @@ An attempt that takes another path may never reach the mark. Its latest value is
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import itertools
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Protocol  # Published values are arbitrary JSON.
 
 import msgspec
@@ -30,7 +29,7 @@ from blixard.domain.job_io.publication import (
 from blixard.domain.values.converters import NotCarried
 from blixard.domain.values.typed_json import find_types
 from blixard.domain.values.typed_values import ValueCodec
-from blixard.errors import InvalidRequest, NotSupportedHere, ValueRefused
+from blixard.errors import ValueRefused
 from blixard.job.callers import identify_caller
 from blixard.job.calls import JobCallSender
 from blixard.job.units import find_unit
@@ -123,19 +122,17 @@ class Publisher:
 
     def publish(self, key: str, value: object, *, keeps_types: bool) -> None:
         if (publication := self._prepare(key, value, ValueCodec(keeps_types=keeps_types))) is not None:
-            with _require_server():
-                self._steps.calls.ask(PUBLISH_CALL, publication)
+            self._steps.calls.ask(PUBLISH_CALL, publication)
 
     async def publish_async(self, key: str, value: object, *, keeps_types: bool) -> None:
         if (publication := self._prepare(key, value, ValueCodec(keeps_types=keeps_types))) is not None:
-            with _require_server():
-                await self._steps.calls.ask_async(PUBLISH_CALL, publication)
+            await self._steps.calls.ask_async(PUBLISH_CALL, publication)
 
     def update(self, key: str, change: Callable[[Any], object]) -> None:
         """Store what ``change`` makes of the stored value. It starts from no older one, so it needs no mark."""
         check_published_key(key)
         self._steps.prepare_publication()  # A suspension takes the workflow's lock first, and then this one.
-        with self._lock, _require_server():
+        with self._lock:
             if key not in self._updated:
                 self._updated[key] = msgspec.json.encode(self._steps.calls.ask(READ_CALL, key))
             data = _encode(key, change(msgspec.json.decode(self._updated[key])), ValueCodec(keeps_types=False))
@@ -175,11 +172,10 @@ class Publisher:
     def _load_marks(self) -> dict[str, Mark]:
         if self._marks is None:
             rows: list[list[str]] = []
-            with _require_server():
-                while page := self._steps.calls.ask(MARKS_CALL, rows[-1][0] if rows else ""):
-                    rows += page
-                    if len(page) < MARKS_PER_PAGE:
-                        break
+            while page := self._steps.calls.ask(MARKS_CALL, rows[-1][0] if rows else ""):
+                rows += page
+                if len(page) < MARKS_PER_PAGE:
+                    break
             self._marks = {key: msgspec.json.decode(mark, type=Mark) for key, mark in rows if mark is not None}
         return self._marks
 
@@ -275,14 +271,3 @@ def _encode(key: str, value: object, codec: ValueCodec) -> bytes:
         raise ValueRefused(f"the value of {key!r} cannot be serialized: {error}", field="value", hint=hint) from None
     check_published_size(key, len(data))
     return data
-
-
-@contextlib.contextmanager
-def _require_server() -> Iterator[None]:
-    try:
-        yield
-    except InvalidRequest as error:
-        if error.field != "kind":
-            raise
-        message = "job.publish() requires Blixard 0.10 or later on the server"
-        raise NotSupportedHere(message, hint="upgrade the server; in a cluster, upgrade every node") from None

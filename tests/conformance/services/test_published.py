@@ -1,4 +1,4 @@
-"""Published values in the store: order, waiting, limits, removal, and workers and nodes of 0.9."""
+"""Published values in the store: order, waiting, limits and removal."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ from blixard.core.storage.database import Statement
 from blixard.domain.quota import Quota
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_PUBLISHED_VALUE_BYTES
-from blixard.errors import InvalidRequest, JobNotFound, LeaseLost, LimitExceeded, NotSupportedHere
+from blixard.errors import InvalidRequest, JobNotFound, LeaseLost, LimitExceeded
 from blixard.protocol.jobs.published import PublishedQuery
 from blixard.protocol.system import RemoveJobsRequest
 from blixard.protocol.workers import JobCallRequest
@@ -117,14 +117,3 @@ async def test_values_are_removed_with_their_job(plane, worker):
         await read(plane, job_id)
     for table in ("published_values", "published_totals", "live_jobs"):
         assert not await plane.database.read(Statement("rows", f"SELECT 1 FROM {table}"))
-
-
-async def test_an_old_node_prevents_publishing(plane, worker, monkeypatch):
-    async def list_versions():
-        return {2: "0.9.0"}
-
-    await submit(plane)
-    ref = await worker.claim_one()
-    monkeypatch.setattr(plane.cluster, "list_versions", list_versions)
-    with pytest.raises(NotSupportedHere, match=r"while node 2 runs Blixard 0\.9\.0"):
-        await put(worker, ref, "status", "paid")

@@ -15,7 +15,7 @@ from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_STREAM_BYTES, MAX_STREAM_VALUE_BYTES, MAX_STREAM_VALUES
-from blixard.errors import InvalidRequest, JobNotFound, LeaseLost, LimitExceeded, NotSupportedHere, StreamRestarted
+from blixard.errors import InvalidRequest, JobNotFound, LeaseLost, LimitExceeded, StreamRestarted
 from blixard.protocol.jobs import StreamPage
 from blixard.protocol.workers import JobCallRequest, StreamBatch, StreamReply
 from blixard.testing.clock import FakeClock
@@ -150,22 +150,3 @@ async def test_a_run_that_continues_for_ever_keeps_a_bounded_stream(plane, worke
     assert (await read(plane, job_id, after=per_history)).values
     with pytest.raises(StreamRestarted):
         await read(plane, job_id, after=1)
-
-
-async def test_yielded_values_also_reach_the_nodes_of_the_previous_release(plane, worker, monkeypatch):
-    async def list_versions():
-        return {1: "0.9.0"}
-
-    monkeypatch.setattr(plane._core.cluster, "list_versions", list_versions)
-    (job_id,) = await submit(plane, spec=make_spec(retry=RETRIES))
-    for word in ("is", "isn't"):
-        ref = await worker.claim_one()
-        for position, value in [(0, "It"), (1, word), (1, word)]:
-            await put(plane, worker, ref, position, value)
-        with pytest.raises(NotSupportedHere, match="node 1"):
-            await plane.streams.change(worker.session, [emitted(ref, "a")])
-        await worker.finish(ref, failed())
-    rows = await plane.database.read(Statement("old", "SELECT value ->> '$' FROM stream_values"))
-    assert [row[0] for row in rows] == values(await read(plane, job_id)) == ["It", "isn't"]
-    with pytest.raises(StreamRestarted):
-        await read(plane, job_id, after=2)

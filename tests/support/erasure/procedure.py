@@ -55,7 +55,7 @@ WITHOUT_MARKER = {
     """,
     "digests, and ciphertext whose key only a browser has": "form_keys",
     "about deliveries that started no job": "trigger_deliveries.reason",
-    "always empty, or without a node of the previous release": "intake stream_values",
+    "always empty, or filled only by a release before 0.10": "intake stream_values",
 }
 """The tables and columns that get no marker, by reason. Every other text column of the schema must get one."""
 

@@ -9,7 +9,7 @@ import logging
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.stream import MAX_BATCH_ITEMS
 from blixard.domain.rules.limits import MAX_REQUEST_BYTES
-from blixard.errors import BlixardError, InternalError, NotFound, NotSupportedHere
+from blixard.errors import BlixardError, InternalError
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
@@ -79,8 +79,6 @@ class StreamShipper:
         problem: BlixardError | None = None
         try:
             reply = await self._request(batches)
-        except NotFound:  # The server has no such route.
-            problem = NotSupportedHere("job.emit() needs a server of Blixard 0.10 or later", hint="upgrade the server")
         except BlixardError as error:
             problem = error
         except Exception as error:  # A bug must not end the session's other jobs.

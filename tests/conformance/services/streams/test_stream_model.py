@@ -46,7 +46,7 @@ class Crashed(BaseException):
 
 
 class Reader:
-    """Reads a page now and then, with nothing but its cursor. One of release 0.9 lacks ``since``."""
+    """Reads a page now and then, with nothing but its cursor. An old HTTP client omits ``since``."""
 
     def __init__(self, plane, job_id, *, is_old=False):
         self.plane, self.job_id, self.is_old = plane, job_id, is_old

@@ -22,7 +22,6 @@ from blixard.domain.job_io.publication import (
     check_published_key,
     check_published_size,
 )
-from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import MAX_PUBLISHED_BYTES, MAX_PUBLISHED_KEYS, MAX_WAIT_SECONDS
 from blixard.domain.values.typed_json import check_types
 from blixard.errors import InvalidRequest, LeaseLost, LimitExceeded
@@ -87,7 +86,6 @@ class PublishedService:
         check_published_key(publication.key)
         check_published_size(publication.key, len(publication.value))
         check_types(publication.types, "types")
-        await self._core.cluster.require_feature(Feature.LIVE_JOBS, "job.publish()")
         if not await self._published.put(
             call.session, call.ref, publication, max_keys=MAX_PUBLISHED_KEYS, max_bytes=MAX_PUBLISHED_BYTES
         ):

@@ -26,7 +26,6 @@ from blixard.core.storage.repositories.listings import ListingRepository
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
 from blixard.core.storage.repositories.maintenance.clock import ClockRepository
 from blixard.core.storage.repositories.maintenance.store_facts import StoreFactRepository
-from blixard.core.storage.repositories.old_streams import OldStreamRepository
 from blixard.core.storage.repositories.placement import PlacementRepository
 from blixard.core.storage.repositories.published import PublishedRepository
 from blixard.core.storage.repositories.reservations import ReservationRepository
@@ -99,7 +98,6 @@ class Repositories:
         self.steps = StepRepository(database, STATEMENTS)
         self.store_facts = StoreFactRepository(database, STATEMENTS)
         self.published = PublishedRepository(database, STATEMENTS)
-        self.old_streams = OldStreamRepository(database, STATEMENTS)
         self.streams = StreamRepository(database, STATEMENTS)
         self.value_types = ValueTypeRepository(database, STATEMENTS)
         self.tokens = TokenRepository(database, STATEMENTS)

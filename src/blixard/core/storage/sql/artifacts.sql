@@ -43,18 +43,13 @@ LIMIT :limit;
 
 -- name: save_checkpoint
 -- Replace a job's checkpoint with :files, if the session holds the attempt.
--- Until the attempt has resumed, the values to keep may still be those of an earlier one.
-INSERT INTO job_checkpoints (job, namespace, files, saved_at, metadata, stream_attempt, stream_length)
-SELECT seq, namespace, :files, :now, :metadata, attempt, :stream_length FROM jobs
+INSERT INTO job_checkpoints (job, namespace, files, saved_at, metadata, stream_length)
+SELECT seq, namespace, :files, :now, :metadata, :stream_length FROM jobs
 WHERE namespace = :namespace AND id = :id AND attempt = :attempt
     AND +session = :session AND +state IN ('claimed', 'in_progress')
     AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
 ON CONFLICT (job) DO UPDATE SET files = excluded.files, saved_at = max(:now, coalesce(saved_at, 0) + 1), metadata = excluded.metadata,
-    stream_length = :stream_length,
-    stream_attempt = coalesce(
-        (SELECT v.attempt FROM stream_values AS v WHERE v.job = excluded.job AND v.attempt = :attempt AND v.position = :stream_length - 1),
-        stream_attempt
-    )
+    stream_length = :stream_length
 RETURNING job;
 
 -- name: measure_checkpoint

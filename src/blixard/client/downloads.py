@@ -13,7 +13,6 @@ from typing import Literal
 
 from blixard.client.async_client import AsyncClient
 from blixard.domain.artifact import Artifact, check_artifact_name
-from blixard.domain.rules.features import Feature
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.transport.file_bodies import open_file
@@ -46,7 +45,6 @@ async def download(client: AsyncClient, artifact: Artifact, target: Path) -> Non
 async def download_all(client: AsyncClient, artifacts: Sequence[Artifact], directory: Path) -> None:
     """Download artifacts concurrently to their paths under ``directory``. Raises the same errors as ``download``."""
     # Imported lazily: the SDK only downloads single files.
-    from blixard.client.links.features import supports_feature
     from blixard.protocol.transport.blob_batches import read_batches, split_batches
 
     link = client._link  # noqa: SLF001 -- private only to users
@@ -64,8 +62,7 @@ async def download_all(client: AsyncClient, artifacts: Sequence[Artifact], direc
 
     batches = [batch for batch in split_batches(pending.values(), lambda artifact: artifact.size) if len(batch) > 1]
     async with show_progress("download", f"to {directory}", [artifact.size for artifact in artifacts]) as progress:
-        if batches and await supports_feature(link, Feature.BLOB_BATCHES):
-            await transfer_all(batches, download_batch)
+        await transfer_all(batches, download_batch)
         await transfer_all(list(pending.values()), download_one)
     await asyncio.to_thread(check_distinct_files, (directory / artifact.name for artifact in artifacts))
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from blixard.client.calls import BlockingGroup, Calls, blocking
-from blixard.client.links.features import require_feature, supports_feature
-from blixard.domain.rules.features import Feature
 from blixard.domain.secret import check_secret_name
 from blixard.protocol import routes
 from blixard.protocol.secrets import RekeyReply, SecretView, SetSecretRequest
@@ -19,12 +17,6 @@ class SecretCalls(Calls):
         credential keeps its host and header unless they are given.
         """
         check_secret_name(name)
-        if host is None and not await supports_feature(self._link, Feature.KEPT_CREDENTIALS):
-            for secret in await self.list():
-                if secret.name == name and secret.host is not None:  # The server would let jobs read it.
-                    await require_feature(
-                        self._link, Feature.KEPT_CREDENTIALS, "replacing a credential without its host"
-                    )
         request = SetSecretRequest(value=value, host=host, header=header)
         return await self._link.call(routes.SET_SECRET, request, secret=name)
 

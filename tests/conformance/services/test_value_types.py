@@ -46,12 +46,12 @@ async def test_types_are_no_part_of_a_job_s_identity(plane, worker):
     assert [(job.ref.job_id, job.types) for job in await worker.claim(5)] == [("plain", None), ("typed", TYPES)]
 
 
-async def test_a_schedule_gains_types_without_a_conflict_and_does_not_show_them(plane, worker):
+async def test_a_schedule_gains_types_without_a_conflict(plane, worker):
     for types in (None, TYPES):
         job = NewJob(arguments=msgspec.Raw(b'[["1"],{}]'), types=types)
         schedule = Schedule(spec=make_spec(), timing=Timing(every=60), job=job)
         view = await plane.schedules.put(NAMESPACE, "nightly", PutScheduleRequest(schedule=schedule))
-    assert view.job.types is None
+    assert view.job.types == TYPES
     plane.clock.advance(61)
     await plane.maintenance.run_once()
     assert [job.types for job in await worker.claim()] == [TYPES]

@@ -22,7 +22,6 @@ from blixard.domain.identifiers.ids import new_job_id
 from blixard.domain.job import NewJob
 from blixard.domain.outcome import AttemptError, AttemptTimes, OutcomeKind
 from blixard.domain.rules.batch import batch_id, batch_job_id
-from blixard.domain.rules.features import Feature
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.errors import (
@@ -68,7 +67,7 @@ from blixard.protocol.jobs import (
 )
 from blixard.protocol.jobs.published import PublishedPage
 from blixard.protocol.secrets import RekeyReply, SecretView
-from blixard.protocol.system import SERVER_FEATURES, Health, ServerFeatures
+from blixard.protocol.system import Health
 from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
 from blixard.protocol.tree import JobTree
 from blixard.protocol.troubles import Trouble
@@ -134,8 +133,6 @@ class BlobLink(NoLink):
         return await self._client.put_blob(content)
 
     async def send(self, request: Request[R]) -> R:
-        if request.route is SERVER_FEATURES:
-            return ServerFeatures(features=[Feature.BLOB_BATCHES])
         if request.route is READ_BLOBS:
             return BlobContents([self._client.store.blobs.get(digest) for digest in request.body.digests])
         return await super().send(request)

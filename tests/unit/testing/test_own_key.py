@@ -1,15 +1,9 @@
 """A job that submits its own unique key gets its next run, or fails."""
 
-import msgspec
 import pytest
 
 import blixard
-from blixard.client.async_client import AsyncClient
-from blixard.protocol import routes
-from blixard.protocol.jobs import SubmitReply
-from blixard.protocol.jobs.functions import FunctionCall, FunctionCallReply
-from blixard.testing import fake_job, inline
-from tests.conformance.services.worker import make_spec
+from blixard.testing import inline
 
 app = blixard.App("feeds", installed=True)
 runs = []
@@ -57,31 +51,3 @@ def test_an_immediate_successor_fails_the_job_without_retries(way):
         with pytest.raises(blixard.JobFailed, match="its own unique key") as failure:
             poll.submit(way, 0, 1).result()
     assert (failure.value.error_type, runs) == ("UnsafeRun", [1])
-
-
-class EarlierServer:
-    """A link to a server of 0.9, at which the job ``holder`` has every key."""
-
-    async def call(self, route, body=None, **_):
-        if route is routes.SERVER_FEATURES:
-            return routes.ServerFeatures(features=[])
-        assert "from_job" not in msgspec.json.encode(body).decode()
-        if route is routes.SUBMIT:
-            return SubmitReply(ids=["holder"], created=0)
-        return FunctionCallReply(id="holder", created=False)
-
-
-@pytest.mark.parametrize("is_deployed", [False, True])
-async def test_an_earlier_server_absorbs_no_successor_silently(monkeypatch, is_deployed):
-    client = AsyncClient(EarlierServer())
-
-    def submit():
-        if is_deployed:
-            return client.functions.submit("feeds.poll", FunctionCall(delay=60))
-        return client.submit(make_spec(), blixard.NewJob(delay=60, unique=blixard.Unique(key="feed", from_job="x")))
-
-    with fake_job():
-        assert await submit() == "holder"
-    monkeypatch.setenv("BLIXARD_JOB_ID", "holder")
-    with pytest.raises(blixard.UnsafeRun, match="a server before Blixard"):
-        await submit()

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
 
-from blixard.client.links.job_link import JobLink
 from blixard.client.links.link import Link
-from blixard.domain.rules.features import FIRST_RELEASES, TYPES_SUBJECT, Feature
+from blixard.domain.rules.features import FIRST_RELEASES, Feature
 from blixard.errors import NotSupportedHere
 from blixard.protocol import routes
 
@@ -19,12 +17,6 @@ async def supports_feature(link: Link, feature: Feature) -> bool:
     if feature not in _known.get(link, ()):
         _known[link] = (await link.call(routes.SERVER_FEATURES)).features
     return feature in _known.get(link, ())
-
-
-async def check_types_supported(link: Link, types: Iterable[str | None]) -> None:
-    """Raise ``NotSupportedHere`` if one of a request's values has types, and the server cannot store them."""
-    if any(types) and not isinstance(link, JobLink):  # A workflow writes types only if its server has allowed that.
-        await require_feature(link, Feature.TYPES, TYPES_SUBJECT)
 
 
 async def require_feature(link: Link, feature: Feature, subject: str) -> None:

@@ -115,7 +115,7 @@ class Core(msgspec.Struct, frozen=True):
     def blob_access(self) -> BlobAccess:
         from blixard.core.services.jobs.blob_access import BlobAccess
 
-        return BlobAccess(self.repositories, self.blobs, self.clock, self.cluster)
+        return BlobAccess(self.repositories, self.blobs, self.clock)
 
     @property
     def shared_hosts(self) -> SharedHostPolicy:

@@ -312,9 +312,7 @@ class AttemptRunner:
                 self._warn_in_log(held, listing.describe_links())
                 await uploads.warn(WarningTopic.OMITTED_LINKS, listing.describe_links())
             if outcome.kind not in _UNFINISHED:
-                lost = await self._artifacts.ship_work_files(
-                    held.ref, held.output_path, listing, uploads, held.claim.age
-                )
+                lost = await self._artifacts.ship_work_files(held.ref, held.output_path, listing, uploads)
                 outcome = self._report_lost_files(held, outcome, lost)
         if problem is None or outcome.kind is not OutcomeKind.COMPLETED:
             return outcome

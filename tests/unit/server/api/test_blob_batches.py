@@ -108,18 +108,6 @@ async def test_artifacts_need_few_requests(client, gateway, tree, tmp_path, requ
     assert requests == {"read_blobs": 1, "get_blob": 1}
 
 
-async def test_no_batch_is_sent_while_a_node_is_old(live, client, gateway, tree, tmp_path, requests, monkeypatch):
-    monkeypatch.setattr(live.api.plane.cluster, "list_versions", lambda: asyncio.sleep(0, {2: "0.9.0"}))
-    for method in ("put_many", "ensure_many"):
-        monkeypatch.setattr(live.api.plane.blobs, method, None)
-    digest = await upload_directory(client, DirectoryScan(tree, "input"), print)
-    assert await fetch_directory(gateway, digest, tmp_path / "remote") == TREE
-    await download_all(client, await ship(gateway, tree), tmp_path / "download")
-    assert read_tree(tmp_path / "download") == TREE
-    assert not {"put_blobs", "read_blobs"} & requests.keys()
-    await LocalGateway(live.api.plane, "default").put_blobs(by_digest(b"one", b"two"))
-
-
 async def test_a_damaged_blob_of_a_batch_is_reported(live, client, gateway, tree, tmp_path):
     artifacts = await ship(gateway, tree)
     path = await live.api.plane.blobs.open_path(hashlib.sha256(b"7").hexdigest())

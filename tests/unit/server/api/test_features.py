@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from types import SimpleNamespace
 
 import pytest
 
 from blixard import __version__
 from blixard.client.links.features import require_feature, supports_feature
 from blixard.client.links.link import Link
-from blixard.client.secrets import SecretCalls
 from blixard.domain.rules.features import FIRST_RELEASES, RELEASED_FEATURES, Feature, has_feature, parse_release
 from blixard.errors import NotSupportedHere
 from blixard.protocol.system import ServerFeatures
@@ -54,22 +52,6 @@ async def test_one_old_node_withholds_a_feature(tmp_path, monkeypatch, feature):
         assert (await api.client.get("/features")).json() == {"features": [*RELEASED_FEATURES]}
         with pytest.raises(NotSupportedHere, match=r"the option is unavailable while node 2 runs Blixard 0\.9\.0"):
             await api.plane.cluster.require_feature(feature, "the option")
-
-
-async def test_an_old_server_is_not_asked_to_make_a_credential_readable():
-    class Old(Link):
-        async def send(self, request):
-            sent.append(request.route.name)
-            secrets = [SimpleNamespace(name="openai", host="api.example.com:443")]
-            return {"secrets": secrets, "set_secret": None}.get(request.route.name, ServerFeatures(features=[]))
-
-    sent, secrets = [], SecretCalls(Old())
-    with pytest.raises(NotSupportedHere, match="replacing a credential without its host"):
-        await secrets.set("openai", "new value")
-    assert "set_secret" not in sent
-    await secrets.set("openai", "new value", host="api.example.com")
-    await secrets.set("API_KEY", "new value")
-    assert sent.count("set_secret") == 2
 
 
 async def test_client_notices_an_upgrade(feature):

@@ -302,7 +302,7 @@ def schedule_view(stored: StoredSchedule, runs: Sequence[ScheduleRun]) -> Schedu
         state=ScheduleState.PAUSED if stored.is_paused else state,
         timing=schedule.timing,
         spec=mask_environment(schedule.spec),
-        job=_drop_types(schedule).job,  # A client of 0.9 would reject the field.
+        job=schedule.job,
         missed=schedule.missed,
         max_missed=schedule.max_missed,
         overlap=schedule.overlap,

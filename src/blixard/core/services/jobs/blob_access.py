@@ -11,10 +11,9 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from blixard.core.storage.files.blobs import BlobInfo, BlobInTransit, BlobSource, BlobStore, ensure_each
+from blixard.core.storage.files.blobs import BlobInfo, BlobInTransit, BlobSource, BlobStore
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.manifest import check_manifest_size, parse_manifest
-from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import MAX_BLOB_BATCH_BYTES
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, is_default
 from blixard.errors import BlobNotFound
@@ -22,7 +21,6 @@ from blixard.protocol.blobs import BlobContents, BlobList
 from blixard.protocol.transport.transfers import transfer_all
 
 if TYPE_CHECKING:
-    from blixard.core.services.cluster import ClusterService
     from blixard.core.storage.repositories.all import Repositories
 
 __all__ = ["BlobAccess", "BlobInTransit"]
@@ -38,8 +36,7 @@ READ_SECONDS = 1.0
 
 
 class BlobAccess:
-    def __init__(self, repositories: Repositories, blobs: BlobStore, clock: Clock, cluster: ClusterService) -> None:
-        self._cluster = cluster
+    def __init__(self, repositories: Repositories, blobs: BlobStore, clock: Clock) -> None:
         self._repositories = repositories
         self._blobs = blobs
         self._clock = clock
@@ -52,10 +49,7 @@ class BlobAccess:
 
     async def put_many(self, namespace: str, blobs: Mapping[str, bytes]) -> None:
         """Like ``put``, for small blobs by their expected digests."""
-        if await self._has_batches():
-            await self._blobs.put_many(blobs)
-        else:
-            await transfer_all(list(blobs), lambda digest: self._blobs.put(blobs[digest], digest))
+        await self._blobs.put_many(blobs)
         await self._record_uploads(namespace, list(blobs))
 
     async def ensure(self, namespace: str, digest: str) -> BlobInfo:
@@ -69,7 +63,7 @@ class BlobAccess:
         """Return the blobs that the namespace has to upload, and protect the others from garbage collection."""
         foreign = set(await self._find_foreign(namespace, request.digests))
         own = [digest for digest in request.digests if digest not in foreign]
-        stored = await (self._blobs.ensure_many(own) if await self._has_batches() else ensure_each(self._blobs, own))
+        stored = await self._blobs.ensure_many(own)
         return BlobList([digest for digest in request.digests if digest not in stored])
 
     async def read_small(self, namespace: str, request: BlobList) -> BlobContents:
@@ -87,9 +81,6 @@ class BlobAccess:
             if size >= MAX_BLOB_BATCH_BYTES or time.monotonic() >= deadline:
                 break
         return BlobContents(contents)
-
-    async def _has_batches(self) -> bool:
-        return Feature.BLOB_BATCHES in await self._cluster.list_features()
 
     async def keep_directory(self, namespace: str, digest: str) -> None:
         """Reference the files of an input directory, whose manifest the namespace can access.

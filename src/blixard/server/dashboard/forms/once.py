@@ -58,7 +58,7 @@ class _Key:
 async def run_once(request: PageRequest, act: Callable[[PageRequest], Awaitable[Response]]) -> Response:
     """Run an action, or return the response that the same form got before. Raises ``Conflict``."""
     fields = await request.form()
-    if not (text := get_first(request.sent, KEY)):  # It is no rendered form, or one from a node of an earlier release.
+    if not (text := get_first(request.sent, KEY)):  # It is no rendered form.
         return await act(request)
     plane = request.context.plane
     if not (match := _KEY.fullmatch(text)) or int(match[1]) < request.now.timestamp() - FORM_KEY_SECONDS:

@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import enum
 import errno
-import fcntl
-import ipaddress
 import os
 import re
 import socket
@@ -18,22 +16,12 @@ import struct
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from blixard.errors import Forbidden
 from blixard.system.unix_sockets import ConnectedSocket, find_darwin_peer_user
 
-NOBODY = 65534
-"""The user of a root worker's jobs. The kernel also reports it for users outside the reader's user namespace."""
 _SO_PEERPIDFD = 77  # Linux 6.5
 _CREDENTIALS = struct.Struct("=iII")
-_RELAYED = os.O_APPEND
-"""Marks a socket that carries a job's traffic. It has no effect on sockets, and all copies of a descriptor share it."""
-WORKER_MARK = "blixard-runs-sandboxes"
-"""Name of a memfd that a process keeps open while sandboxes can send it file descriptors.
-
-A server of 0.9 trusts some TCP clients. This mark and ``_RELAYED`` keep it from trusting the jobs of a newer worker.
-"""
 
 
 class PeerKind(enum.Enum):
@@ -42,31 +30,6 @@ class PeerKind(enum.Enum):
     HOST = enum.auto()
     SANDBOX = enum.auto()
     UNKNOWN = enum.auto()
-
-
-def create_relay_socket(address_info: tuple[Any, ...]) -> socket.socket:
-    """Return a marked, unconnected socket with which a worker connects on behalf of a job. Raises ``OSError``.
-
-    ``address_info`` is an entry of ``socket.getaddrinfo``.
-    """
-    family, kind, protocol, _, address = address_info
-    created = socket.socket(family, kind, protocol)
-    try:
-        fcntl.fcntl(created, fcntl.F_SETFL, _RELAYED)
-        created.setblocking(False)
-        # Servers of 0.9 trust sockets owned by root, and usually cannot inspect root's processes to check the mark.
-        if os.geteuid() == 0 and _reaches_loopback(address[0]):
-            os.fchown(created.fileno(), NOBODY, -1)
-    except BaseException:
-        created.close()
-        raise
-    return created
-
-
-def _reaches_loopback(host: str) -> bool:
-    address = ipaddress.ip_address(host)
-    address = getattr(address, "ipv4_mapped", None) or address
-    return address.is_loopback or address.is_unspecified
 
 
 def is_host_root(user: int) -> bool:

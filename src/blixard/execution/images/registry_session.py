@@ -29,7 +29,6 @@ from blixard.execution.backends.network.upstream_proxy import find_worker_proxy,
 from blixard.execution.backends.sandbox.host_forwarder import resolve
 from blixard.execution.images.docker_logins import IDENTITY_TOKEN_USER
 from blixard.execution.images.layout import MAX_DOCUMENT_BYTES, decode_document
-from blixard.system.local_peers import create_relay_socket
 
 TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=15, sock_read=60)
 MAX_REDIRECTS = 10
@@ -174,7 +173,7 @@ class RegistrySession:
         if not is_allowed(ipaddress.ip_address(address), port, self._hosts):
             self._refused.append(f"{address}:{port}")
             raise PermissionError("the address is private")
-        return create_relay_socket(address_info)
+        return socket.socket(*address_info[:3])
 
     async def _check_status(self, response: aiohttp.ClientResponse, what: str) -> None:
         status = response.status

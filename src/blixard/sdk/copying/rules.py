@@ -11,7 +11,6 @@ from blixard.protocol.boxes import FileView
 
 OUTER_LINKS = "Skipped links that leave the directory"
 SPECIAL_FILES = "Skipped sockets, pipes and devices"
-OLD_PEER = "Copied without modes and links, which need a server and a worker of Blixard 0.10"
 MAX_SHOWN_NAME = 300
 
 
@@ -26,9 +25,8 @@ def check_entry(entry: FileView) -> None:
     """Raise ``InvalidRequest`` unless the entry has a plain name that arrived unchanged."""
     if entry.name in ("", ".", "..") or "/" in entry.name or "\0" in entry.name + (entry.target or ""):
         raise InvalidRequest(f"the sandbox listed the invalid name {entry.name[:MAX_SHOWN_NAME]!r}")
-    may_be_lossy = entry.is_lossy or entry.mode is None  # A peer of 0.9 reports neither.
     for text in (entry.name, entry.target or ""):
-        if may_be_lossy and "\N{REPLACEMENT CHARACTER}" in text:
+        if entry.is_lossy and "\N{REPLACEMENT CHARACTER}" in text:
             raise name_error(text)
 
 

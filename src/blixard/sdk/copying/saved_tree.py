@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 from blixard.errors import InvalidRequest
 from blixard.protocol.boxes import FileView
-from blixard.sdk.copying.rules import OLD_PEER, OUTER_LINKS, SPECIAL_FILES, check_entry, confine_link, limit_mode
+from blixard.sdk.copying.rules import OUTER_LINKS, SPECIAL_FILES, check_entry, confine_link, limit_mode
 from blixard.system.platforms import IS_WINDOWS, check_download_name
 
 
@@ -38,8 +38,6 @@ class SavedTree:
         for entry in entries:
             check_entry(entry)
             name = posixpath.join(directory, check_download_name(entry.name))
-            if entry.mode is None:
-                self.skipped[OLD_PEER] = [self._source]
             if entry.kind == "directory":
                 self._make_directory(clear_link(self.root, name), entry.mode)
             elif entry.kind == "file":

@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, quote, unquote
 import msgspec
 
 from blixard.config.settings import Settings
-from blixard.domain.artifact import KEEP_TMP_VARIABLE, STARTUP_VARIABLE
+from blixard.domain.artifact import STARTUP_VARIABLE
 from blixard.domain.clock import EPOCH, to_microseconds
 from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, new_id
@@ -211,12 +211,11 @@ class Lifecycle:
             _warn_about_memory(self._isolation)
         context, needs_setup = TemplateContext.of(image), image is not None and has_saved_home(image)
         start = {STARTUP_VARIABLE: startup.START_SCRIPT} if context.start or context.ready else {}
-        keep_tmp = {KEEP_TMP_VARIABLE: "1"} if self._isolation is Isolation.STANDARD else {}
         timeout = DEFAULT_SECONDS if needs_setup else clamp_timeout(params.timeout)
         create_request = CreateSandboxRequest(
             id=_make_sandbox_id(request),
             isolation=self._isolation,
-            environment={"HOME": HOME, **start, **keep_tmp, **(params.environment or {})},
+            environment={"HOME": HOME, **start, **(params.environment or {})},
             grants=Grants(hosts=hosts),
             memory_mb=params.memory_mb,
             cpus=params.cpus,

@@ -19,7 +19,6 @@ import msgspec
 
 from blixard.domain.network.host import KEY_SUFFIX, Host, IpAddress, parse_host
 from blixard.domain.rules.limits import MAX_HEADER_BYTES
-from blixard.system.local_peers import create_relay_socket
 
 if TYPE_CHECKING:
     from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientSession, ClientWebSocketResponse, web
@@ -205,9 +204,7 @@ class KeyGateway:
 
         if self._session is None:
             self._session = ClientSession(
-                connector=TCPConnector(
-                    resolver=AllowlistResolver(), ssl=ssl.create_default_context(), socket_factory=create_relay_socket
-                ),
+                connector=TCPConnector(resolver=AllowlistResolver(), ssl=ssl.create_default_context()),
                 cookie_jar=DummyCookieJar(),
                 auto_decompress=False,
                 timeout=ClientTimeout(total=None, sock_connect=CONNECT_SECONDS),

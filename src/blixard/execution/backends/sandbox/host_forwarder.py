@@ -23,7 +23,6 @@ from blixard.domain.network.offline import PROXY_NOTICE
 from blixard.execution.backends.network.key_gateway import KeyGateway
 from blixard.execution.backends.network.upstream_proxy import find_worker_proxy, open_tunnel, order_routes
 from blixard.execution.backends.sandbox.plan import SandboxListener
-from blixard.system.local_peers import create_relay_socket
 
 MAX_CONNECTIONS = 128
 """Maximum number of concurrent connections per job. Further connections are closed immediately."""
@@ -192,7 +191,7 @@ class HostForwarder:
         async with asyncio.timeout(CONNECT_SECONDS):
             for address in await self._resolve_addresses(host):
                 try:
-                    reader, writer = await _open_connection(address, host.port)
+                    reader, writer = await asyncio.open_connection(str(address), host.port)
                 except OSError as error:
                     failure = error
                 else:
@@ -215,18 +214,6 @@ class HostForwarder:
 
 def _guess_scheme(host: Host) -> str:
     return "http" if host.port == 80 else "https"
-
-
-async def _open_connection(address: IpAddress, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect with a marked socket, so that a Blixard server does not mistake the job for the worker's user."""
-    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
-    relay = create_relay_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (str(address), port)))
-    try:
-        await asyncio.get_running_loop().sock_connect(relay, (str(address), port))
-    except BaseException:
-        relay.close()
-        raise
-    return await asyncio.open_connection(sock=relay)
 
 
 def _disable_buffer(writer: asyncio.StreamWriter) -> None:

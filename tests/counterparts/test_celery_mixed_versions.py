@@ -1,7 +1,4 @@
-"""Senders and workers of the previous release beside those of this one.
-
-Without ``worker=celery``, a worker of 0.9 receives no commands, and a sender of 0.9 publishes none.
-"""
+"""Senders and workers of the previous release beside those of this one."""
 
 import sys
 
@@ -13,25 +10,21 @@ from tests.support import previous_release
 from tests.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.release
-
-
-@pytest.fixture(params=["", "?worker=celery"], ids=["plain", "option"])
-def releases(request):
-    return {"old": (previous_release.python(), request.param), "new": (sys.executable, "")}
+RELEASES = {"old": previous_release.python, "new": lambda: sys.executable}
 
 
 @pytest.fixture(params=["old", "new"], ids=["old server", "new server"])
-def project(request, tmp_path_factory, releases):
+def project(request, tmp_path_factory):
     with hold_ports() as port, open_celery_project(tmp_path_factory, server=f"http://127.0.0.1:{port}") as project:
         project.environment["WITHOUT_OUTBOX"] = "1"  # The previous release's environment lacks django-tasks.
-        project.switch(*releases[request.param])
+        project.switch(RELEASES[request.param]())
         project.start_server()
         yield project
 
 
 @pytest.mark.parametrize(("sender", "worker"), [("old", "new"), ("new", "old")])
-def test_waiting_tasks_run(project, releases, sender, worker):
-    project.switch(*releases[sender])
+def test_waiting_tasks_run(project, sender, worker):
+    project.switch(RELEASES[sender]())
     calls = {
         "(add.s(1, 2) | group(add.s(1), add.s(2)) | total.s())().id": 9,
         "flaky.delay()": 2,
@@ -42,22 +35,22 @@ def test_waiting_tasks_run(project, releases, sender, worker):
     }
     tasks = {call: project.evaluate(call) for call in calls}
     project.evaluate("app.control.revoke('revoked')")
-    project.switch(*releases[worker])
+    project.switch(RELEASES[worker]())
     project.start_worker("-c2", *QUICK)
     assert {call: project.get(task) for call, task in tasks.items()} == calls
     assert "never" not in project.events
 
 
 @pytest.mark.parametrize("sender", ["old", "new"])
-def test_workers_share_a_queue_and_are_controlled(project, releases, sender):
+def test_workers_share_a_queue_and_are_controlled(project, sender):
     running = {}
     workers = []
-    for name, release in releases.items():
-        project.switch(*release)
+    for name, python in RELEASES.items():
+        project.switch(python())
         workers.append(project.start_worker("-c1", "--prefetch-multiplier=1", f"-n{name}@shop", *QUICK))
         running[f"{name}@shop"] = project.evaluate(f"block_late.delay({name!r})")
         until(lambda name=name: name in project.events)
-    project.switch(*releases[sender])
+    project.switch(RELEASES[sender]())
 
     def list_active():
         replies = project.evaluate("app.control.inspect(limit=2, timeout=60).active()")

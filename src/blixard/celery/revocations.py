@@ -20,8 +20,6 @@ from blixard.protocol.jobs import JobDetail, JobFilter, JobView
 
 QUEUE = "celery.revoke"
 """Every worker serves this queue, only to complete its jobs."""
-SPREAD_SECONDS = 1.0
-"""The time in which running workers normally learn of a revocation."""
 RECENT_SECONDS = 10.0
 
 

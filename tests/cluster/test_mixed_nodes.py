@@ -24,7 +24,7 @@ async def check_mixed_nodes(*, old, new):
 
 
 async def check_directories(nodes):
-    """Each node accepts a directory of small files, although the old ones cannot receive a batch."""
+    """Each node accepts a directory of small files, and replicates it in a batch to the other release."""
     for node in nodes:
         directory = Path(tempfile.mkdtemp(prefix="data", dir="."))
         for name in ("a", "b"):

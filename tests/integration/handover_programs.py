@@ -4,6 +4,7 @@ They use the features for which the previous release checks its server's feature
 """
 
 import sys
+from decimal import Decimal
 from pathlib import Path
 
 import blixard
@@ -71,6 +72,24 @@ def ship(order):
     return order
 
 
+@app.job
+def refund(price: Decimal):
+    job().publish("price", price)
+    job().step("announce", job().emit, "refunding")
+    tripled = job().step("triple", lambda: price * 3)
+    return tripled + job().wait_for("go")
+
+
+@app.job(encoding="typed")
+def quote() -> Decimal:
+    return Decimal("0.10")
+
+
+@app.job
+def double(price: Decimal):
+    return price * 2
+
+
 def start():
     Path("model/layers").mkdir(parents=True)
     Path("model/layers/weight").write_text("3")
@@ -78,6 +97,7 @@ def start():
     for name, amount in (("deposit", 1), ("hold", 2), ("deposit", 4), ("close", 0)):
         ledger.signal(name, amount)
     runs = [ledger, train.submit(), nest.options(sequence="a").submit(), read.options(input=["model"]).submit()]
+    runs.append(refund.submit(Decimal("0.10")))
     echo.options(sequence="a").submit("in turn")
     ship.submit("before the pause").result(timeout=TIMEOUT)  # Only a known function can be paused.
     app.client.functions.pause("handover.ship")
@@ -91,7 +111,7 @@ def find(name):
     return [app.handle(each.id) for each in app.client.jobs(blixard.JobFilter(name=name)).jobs]
 
 
-def finish(ledger, training, nested, reading):
+def finish(ledger, training, nested, reading, refunding):
     (second,), (kept, cancelled, _) = find("handover.echo"), find("handover.ship")
     assert second.state() == "blocked"
     for run in (ledger, training, nested, reading):
@@ -101,6 +121,11 @@ def finish(ledger, training, nested, reading):
     assert nested.result(timeout=TIMEOUT) == ["outer of inner", "later"]
     assert reading.result(timeout=TIMEOUT) == ["r-1 3", "r-1 3"]
     assert second.result(timeout=TIMEOUT) == "in turn"
+
+    assert refunding.published("price") == Decimal("0.10")
+    refunding.signal("go", Decimal(1))
+    assert (refunding.result(timeout=TIMEOUT), list(refunding.stream())) == (Decimal("1.30"), ["refunding"])
+    assert double.submit(quote.submit()).result(timeout=TIMEOUT) == Decimal("0.20")
 
     where = blixard.JobFilter(name="handover.ship", contains="4711")
     app.client.bulk(blixard.BulkRequest(action=blixard.BulkAction.CANCEL, where=where))

@@ -46,6 +46,11 @@ def iso_string() -> int:
 
 
 @app.job
+def kept_date():
+    return after_upgrade(job().step("day", dt.date, 2026, 1, 1)).year
+
+
+@app.job
 def changing_arguments():
     return after_upgrade([job().step("send", get_attempt, str(uuid.uuid4())) for _ in range(3)])
 
@@ -101,16 +106,28 @@ EXPECTED = {
     continues: 2,
 }
 
+
+def select_programs(version):
+    """Return the programs that a release can start, with their outcomes after the upgrade."""
+    expected = dict(EXPECTED)
+    if version == "0.3.0":  # It stored no digests of arguments, so its steps match by name and order.
+        expected[changing_arguments] = [1, 1, 1]
+    if int(version.split(".")[1]) >= 10:  # Its steps keep their types.
+        del expected[iso_string]
+        expected[kept_date] = 2026
+    return expected
+
+
 if __name__ == "__main__" and sys.argv[1] == "start":
-    for function in EXPECTED:
+    for function in select_programs(blixard.__version__):
         run = function.submit()
         run.signal("number", 1)
         run.signal("number", 2)
         print(run.id)
 elif __name__ == "__main__":
-    if sys.argv[1] == "0.3.0":  # It stored no digests of arguments, so its steps match by name and order.
-        EXPECTED[changing_arguments] = [1, 1, 1]
-    for (function, expected), run in zip(EXPECTED.items(), map(app.handle, sys.argv[2:]), strict=True):
+    for (function, expected), run in zip(
+        select_programs(sys.argv[1]).items(), map(app.handle, sys.argv[2:]), strict=True
+    ):
         run.signal("go")
         try:
             outcome = run.result(timeout=60)

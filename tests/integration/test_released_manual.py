@@ -26,17 +26,7 @@ class Break:
     new: str
 
 
-CURL_WITH_TOKEN = '$ curl -H "Authorization: Bearer $(blixard token create curl --role admin)" '
-BREAKS: list[Break] = [
-    *(
-        Break(page, "other HTTP clients, create a token with `blixard token create`", "$ curl ", CURL_WITH_TOKEN)
-        for page in (
-            *("docs/how-to/events.md", "docs/how-to/named-jobs.md"),
-            *("docs/reference/api.md", "docs/reference/errors.md"),
-        )
-    ),
-    Break("docs/how-to/production.md", "A script that must not wait can omit `--unused`", " --unused", ""),
-]
+BREAKS: list[Break] = []
 """Empty this list when a release becomes the previous one."""
 
 

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 
-from blixard.core.cluster.binding import find_cache
 from blixard.execution.images.runtime import MIN_PYTHON
 from tests.cache import CACHE
 
@@ -27,8 +26,6 @@ def output(*command: str | Path) -> str:
 
 def install_cluster_store(venv: Path) -> Path:
     """Install the store that is built from the environment's own sources. Each version is compiled once."""
-    # Release 0.9 fetches its crates only if it has to patch the engine again.
-    (find_cache() / "source/patched/digest").unlink(missing_ok=True)
     output(venv / "bin/python", "-m", "blixard.core.cluster.binding")
     return venv
 

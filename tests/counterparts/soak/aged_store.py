@@ -20,6 +20,7 @@ from blixard.domain.lease import FinishedAttempt, StartedAttempt, SyncRequest
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload, FunctionPayload
 from blixard.domain.requirements import Isolation, JobRequirements
+from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.worker import Registration, WorkerOffer
 from blixard.testing.clock import FakeClock
 from blixard.testing.inline_worker import ALL_CAPABILITIES
@@ -35,7 +36,7 @@ BILL = {
     "requirements": JobRequirements(app="billing", isolation=Isolation.MINIMAL),
 }
 """The job of new tenants. If old ones had smaller rows, the database would grow while they are replaced."""
-APP_LABELS = {"blixard-app": "yes", "blixard-installed": "billing"}
+APP_LABELS = {"blixard-installed": "billing"}
 
 
 async def submit(plane, jobs, **options):
@@ -44,7 +45,7 @@ async def submit(plane, jobs, **options):
 
 
 async def complete_all(plane, clock, **labels):
-    offer = WorkerOffer(capabilities=ALL_CAPABILITIES, slots=1000, labels=labels)
+    offer = WorkerOffer(capabilities=ALL_CAPABILITIES, slots=1000, labels=WORKER_FEATURE_LABELS | labels)
     registered = await plane.workers.register(NAMESPACE, Registration(name="old", offer=offer))
     numbers = itertools.count(1)
 

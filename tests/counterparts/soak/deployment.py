@@ -79,7 +79,6 @@ class Deployment:
             "BLIXARD_LEASES__DURATION": f"{LEASE_SECONDS}s",
             "BLIXARD_SERVER__SHUTDOWN_GRACE": "60s",
             "BLIXARD_LOG__FORMAT": "text",
-            "CELERY_BROKER_URL": "blixard://shop?worker=celery",  # 0.9 needs this option. The upgrade removes it.
             "DJANGO_SETTINGS_MODULE": "settings",
             "PYTHONUNBUFFERED": "1",
             "SKIP_VM_MANAGER": "1",

@@ -61,7 +61,6 @@ def upgrade_node(site, index, retention):
 
 
 def upgrade_applications(site):
-    del site.environment["CELERY_BROKER_URL"]
     site.write_release()
     migrate(site)
     for services in (site.select("worker", "restarted"), site.select("worker", "steady"), site.select("client")):

@@ -41,7 +41,7 @@ class ExitSafeClient(Client):
             try:
                 with record_wait():
                     return call(work)
-            except (InvalidRequest, RuntimeError):  # The exit may have interrupted it. Submissions are idempotent.
+            except InvalidRequest, RuntimeError:  # The exit may have interrupted it. Submissions are idempotent.
                 if not main_thread_ended.is_set():
                     raise
         if is_loop_running():

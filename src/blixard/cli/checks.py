@@ -116,7 +116,7 @@ def _has_worker_token(invocation: Invocation) -> bool:
 
     try:
         scopes = invocation.run(fetch())
-    except (BlixardError, TimeoutError):  # Another check reports an outage.
+    except BlixardError, TimeoutError:  # Another check reports an outage.
         return False
     return Scope.WORKER in scopes and {Scope.ADMIN, Scope.OWNER}.isdisjoint(scopes)
 
@@ -516,7 +516,7 @@ def _list_tokens(invocation: Invocation) -> list[TokenView]:
     if settings.server.url:
         try:
             return invocation.run(fetch())
-        except (BlixardError, TimeoutError):  # Only admins can list tokens, and another check reports an outage.
+        except BlixardError, TimeoutError:  # Only admins can list tokens, and another check reports an outage.
             return []
     path = settings.storage.data_dir / "blixard.db"
     rows = read_table(path, "tokens") if os.access(path, os.R_OK) else []  # A client would upgrade the schema.

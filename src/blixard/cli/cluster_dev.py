@@ -309,7 +309,7 @@ def _all_ports_free(*ports: int) -> bool:
             try:
                 bound.bind((HOST, port))
                 bound.listen(1)
-            except (OSError, OverflowError):
+            except OSError, OverflowError:
                 return False
     return True
 

@@ -74,7 +74,7 @@ def _report(error: BaseException, invocation: Invocation, arguments: Sequence[st
 
     try:
         return report(error, invocation, arguments[: arguments.index("--")] if "--" in arguments else arguments)
-    except (OSError, OutputClosed):  # Standard error is closed as well.
+    except OSError, OutputClosed:  # Standard error is closed as well.
         return BROKEN_PIPE
 
 

@@ -60,5 +60,5 @@ def find_strangers(directory: Path, known: Sequence[str], prefix: str = "") -> I
                 yield from (f"{entry.name}/{name}" for name in find_strangers(entry, contents, f"{path}/"))
             except NotADirectoryError:
                 yield entry.name
-            except (FileNotFoundError, PermissionError):  # It is gone, or its removal will report the error.
+            except FileNotFoundError, PermissionError:  # It is gone, or its removal will report the error.
                 continue

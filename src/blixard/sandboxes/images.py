@@ -51,7 +51,7 @@ class SandboxImages:
         task = self._pinning[record.id] = asyncio.create_task(self._pin(record, image, directory), name="pin image")
         try:
             return await task
-        except (ImageBuildFailed, ImageUnavailable):
+        except ImageBuildFailed, ImageUnavailable:
             if image.if_missing:
                 return None
             raise

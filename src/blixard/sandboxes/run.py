@@ -262,7 +262,7 @@ class SandboxRun:
                 self._handle(messages.decode_agent_message(await reader.readexactly(length)))
                 if number % MESSAGES_PER_YIELD == 0:
                     await asyncio.sleep(0)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         except (ValueError, msgspec.DecodeError) as error:
             logger.warning("stopping the agent of %s after an invalid message: %s", self.record.id, error)

@@ -91,7 +91,7 @@ def _kill_after_handler(pid: int, started_at: float | None, descendants: set[int
 def _exists(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -281,7 +281,7 @@ class Session:
             follow_move(envelope, delivery.queue)
             envelope["properties"]["delivery_tag"] = delivery.tag
             envelope["properties"]["delivery_info"]["redelivered"] = delivery.history.is_redelivered
-        except (LeaseLost, SessionExpired):
+        except LeaseLost, SessionExpired:
             self._abandon(delivery)
         except Exception as error:  # noqa: BLE001 -- anyone with the scope ``submit`` can store any arguments
             worker_logger.error("Cannot run job %s: %r", job.ref.job_id, error)

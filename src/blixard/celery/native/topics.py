@@ -34,7 +34,7 @@ async def follow(
     while True:
         try:
             page = await client.topics.read(kind, topic, after, POLL_SECONDS, prefix)
-        except (Unavailable, InternalError):
+        except Unavailable, InternalError:
             await asyncio.sleep(RETRY_SECONDS)
             continue
         after = page.position

@@ -59,5 +59,5 @@ def _parse_value(value: str | None) -> msgspec.Raw:
     check_depth("the value", value.encode(errors="replace"), "value")
     try:
         return msgspec.Raw(msgspec.json.encode(msgspec.json.decode(value)))
-    except (msgspec.DecodeError, UnicodeEncodeError):
+    except msgspec.DecodeError, UnicodeEncodeError:
         return msgspec.Raw(msgspec.json.encode(value))

@@ -26,7 +26,7 @@ def _completer(fetch: Callable[[Invocation], Awaitable[Suggestions]]) -> Complet
         invocation = _make_invocation(ctx)
         try:
             found = invocation.run(asyncio.wait_for(fetch(invocation), TIMEOUT_SECONDS))
-        except (BlixardError, TimeoutError, OSError):
+        except BlixardError, TimeoutError, OSError:
             return []
         return [(word, description) for word, description in found if word.startswith(incomplete)]
 

@@ -153,7 +153,7 @@ def _is_json_document(lines: list[str]) -> bool:
         return isinstance(json.loads(lines[0]), list) and len(lines) == 1
     except json.JSONDecodeError as error:
         return error.pos == len(lines[0]) and len(lines) > 1
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

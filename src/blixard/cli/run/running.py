@@ -88,11 +88,11 @@ class RunningJob:
                 note(f"cancelling {self._job_id}; press Ctrl-C again to exit immediately")
                 await self._cancel()
             result = await ending
-        except (OutputClosed, OSError, NotSupportedHere):
+        except OutputClosed, OSError, NotSupportedHere:
             # The output pipe is closed, or no local worker can run the job.
             await self._cancel()
             raise
-        except (StoreGone, StorePaused):
+        except StoreGone, StorePaused:
             raise
         except Unavailable:
             note(

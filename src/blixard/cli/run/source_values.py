@@ -168,7 +168,7 @@ class Module:
         if path not in self._loaded:
             try:
                 self._loaded[path] = Module(path, self._root, self._loaded)
-            except (OSError, SyntaxError, ValueError):
+            except OSError, SyntaxError, ValueError:
                 raise Unreadable from None
         return self._loaded[path]
 
@@ -234,7 +234,7 @@ def evaluate(source: Source, *, has_exceptions: bool = False) -> object:
     """Return the value of a constant expression, with names in place of exception classes. Raises ``Unreadable``."""
     try:
         return _Evaluator(has_exceptions=has_exceptions).evaluate(source, source.node)
-    except (TypeError, ValueError, ArithmeticError, LookupError, OSError, RecursionError):
+    except TypeError, ValueError, ArithmeticError, LookupError, OSError, RecursionError:
         raise Unreadable from None
 
 

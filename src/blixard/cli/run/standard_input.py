@@ -55,7 +55,7 @@ def find_input(*, requested: bool | None) -> int | None:
         descriptor = sys.stdin.fileno()
         status = os.fstat(descriptor)
         is_readable = IS_WINDOWS or fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
-    except (OSError, io.UnsupportedOperation):
+    except OSError, io.UnsupportedOperation:
         return None
     if stat.S_ISDIR(status.st_mode):
         raise InvalidRequest("standard input is a directory", field="--stdin")

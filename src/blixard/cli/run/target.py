@@ -148,7 +148,7 @@ def _find_interpreter(file: str) -> list[str] | None:
     try:
         with open(file, "rb") as script:  # noqa: PTH123 -- opens an arbitrary argument
             first = script.readline(MAX_FIRST_LINE)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if first.startswith(b"#!") and (words := os.fsdecode(first[2:]).split(None, 1)):
         return [word.rstrip() for word in words]

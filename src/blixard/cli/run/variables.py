@@ -17,7 +17,7 @@ def check_variables(target: Target, declaration: Declaration, spec: JobSpec) -> 
     try:
         check = GlobalsCheck.of_source(Path(target.file).resolve(), target.member or "")
         differences = check.find_differences((*spec.environment, *spec.secrets))
-    except (OSError, SyntaxError, ValueError, RecursionError):
+    except OSError, SyntaxError, ValueError, RecursionError:
         return  # The job reports an imported module that is broken.
     declared = declaration.options.get("job_globals")
     accepted = declared if isinstance(declared, list | tuple) else ()

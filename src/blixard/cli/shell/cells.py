@@ -165,5 +165,5 @@ def _is_complete(compiler: codeop.CommandCompiler, code: str) -> bool:
     """
     try:
         return compiler(code) is not None
-    except (SyntaxError, ValueError, OverflowError):
+    except SyntaxError, ValueError, OverflowError:
         return True

@@ -96,7 +96,7 @@ def load_identity(data_dir: Path) -> ClusterIdentity | None:
         content = path.read_bytes()
         remove_group_access(path)
         mode = path.stat().st_mode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise StoreUnavailable(

@@ -205,7 +205,7 @@ def _read_keys(text: str, source: str) -> list[bytes]:
     for line in text.split():
         try:
             key = base64.urlsafe_b64decode(line.replace("+", "-").replace("/", "_").encode())
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             key = b""
         if len(key) != KEY_BYTES:
             raise ConfigError(

@@ -204,7 +204,7 @@ class LayoutReader:
         name = entry if isinstance(entry, str) else entry.path
         try:
             file = (self._path / name).open("rb") if self._archive is None else self._archive.extractfile(name)
-        except (KeyError, FileNotFoundError, IsADirectoryError):
+        except KeyError, FileNotFoundError, IsADirectoryError:
             file = None
         if file is None:
             raise ImageBuildFailed(

@@ -194,7 +194,7 @@ class ImageDirectory:
             with (directory / _LOCK).open("ab") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 directory.rename(removed)
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             return False
         with contextlib.suppress(OSError):  # The next prune will retry.
             remove_tree(str(removed))

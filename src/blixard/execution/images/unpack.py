@@ -73,7 +73,7 @@ def inspect_base(root: str, user_base: str | None) -> BaseFindings:
     def list_entries(path: str) -> list[str]:
         try:
             return sorted(entry.name for entry in Path(tree.resolve(path)).iterdir() if entry.name.isprintable())
-        except (OSError, ImageBuildFailed):  # missing, or a symlink loop
+        except OSError, ImageBuildFailed:  # missing, or a symlink loop
             return []
 
     notes = [

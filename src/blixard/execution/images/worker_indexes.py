@@ -57,7 +57,7 @@ def describe_worker_indexes() -> str:
         parser = configparser.RawConfigParser()
         try:
             parser.read(str(path))
-        except (configparser.Error, ValueError):  # The build reports it.
+        except configparser.Error, ValueError:  # The build reports it.
             options.append(("index-url", "invalid"))
         else:
             options += [item for section in parser.values() for item in section.items()]

@@ -175,7 +175,7 @@ class ControlServer:
         self._tasks.add(task)
         try:
             await self._serve(reader, writer)
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             pass  # the client disconnected, or the server is stopping
         finally:
             self._tasks.discard(task)
@@ -263,7 +263,7 @@ async def _feed(program: GuestProgram, reader: asyncio.StreamReader) -> None:
                 program.channel.signal(message.signal)
             if message.size is not None:
                 program.channel.resize(*message.size)
-    except (ConnectionError, ValueError, errors.MachineLost):
+    except ConnectionError, ValueError, errors.MachineLost:
         program.channel.kill()
 
 

@@ -119,7 +119,7 @@ class AttemptRunner:
     def _pin_image_ready(self, held: HeldAttempt) -> bool:
         try:
             return self._get_images().pin_ready(held)
-        except (BlixardError, OSError):  # ``execute`` will hit the same error and report it.
+        except BlixardError, OSError:  # ``execute`` will hit the same error and report it.
             return False
 
     async def execute(self, held: HeldAttempt) -> Outcome:

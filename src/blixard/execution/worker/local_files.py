@@ -232,7 +232,7 @@ class LocalFiles:
     async def _fetch_batch(self, digests: list[str]) -> dict[str, Path]:
         try:
             return await self._gateway.fetch_blobs(digests, self._downloads)
-        except (BlixardError, OSError):  # Each blob's own download can resume, frees disk space, and reports errors.
+        except BlixardError, OSError:  # Each blob's own download can resume, frees disk space, and reports errors.
             return {}
 
     def _pin_one(self, digest: str, *, unpacked: bool) -> _LocalFile:

@@ -42,5 +42,5 @@ def _has_store(directory: Path, store_id: str | None) -> bool:
         return False
     try:
         return has_store(directory) and (store_id is None or find_store_id(directory) in (store_id, None))
-    except (BlixardError, OSError):
+    except BlixardError, OSError:
         return True  # The directory is open to this user, and may be the server's.

@@ -390,7 +390,7 @@ class Holder(SandboxHost):
         """Notify the sandbox's users of files that the store lacks. Return whether the server has recorded that."""
         try:
             await self.job_store.call(WorkerCalls.report_kept, copy.id, to_microseconds(until))
-        except (SandboxNotFound, SandboxEnded):
+        except SandboxNotFound, SandboxEnded:
             return False
         return True
 
@@ -432,7 +432,7 @@ class Holder(SandboxHost):
             async with self._gate(sandbox_id):
                 if sandbox_id in self._unsaved:
                     await self._upload(sandbox_id)
-        except (LeaseLost, SandboxEnded, SandboxNotFound):
+        except LeaseLost, SandboxEnded, SandboxNotFound:
             self._unsaved.discard(sandbox_id)
         except BlixardError as error:
             logger.warning("cannot upload sandbox %s; its files stay on this worker: %s", sandbox_id, error)
@@ -476,7 +476,7 @@ class Holder(SandboxHost):
         """Return whether this is the copy that was missing. Reporting an older one again would delay the expiry."""
         try:
             return self._is_current(copy, await self.job_store.call(WorkerCalls.get_row, copy.id))
-        except (LeaseLost, SandboxEnded, SandboxNotFound):
+        except LeaseLost, SandboxEnded, SandboxNotFound:
             return False
 
     async def _try_reclaim(self, sandbox_id: str) -> None:

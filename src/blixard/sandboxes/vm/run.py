@@ -136,7 +136,7 @@ class VmRun(SandboxRun):
                     program = SandboxProgram(each.number, each.request, self._settings.scratch, self._create_masker())
                     self.programs[each.request.id] = program
                     program.restore(each, output)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             if is_suspended(self._directory):
                 self.restart_reason = (
                     "its saved memory is incomplete, or was not saved by a worker that this one trusts"

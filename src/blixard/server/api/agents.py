@@ -225,7 +225,7 @@ def _starts_session(scope: HTTPScope, message: bytes) -> bool:
         return False
     try:
         return msgspec.json.decode(message, type=_Method).method == "initialize"
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
 
 

@@ -134,7 +134,7 @@ def _parse_time(value: str, now: dt.datetime) -> dt.datetime:
         if match := _AGE.fullmatch(value):
             return now - dt.timedelta(seconds=int(match[1]) * _UNITS[match[2]])
         moment = dt.datetime.fromisoformat(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidRequest(
             f"invalid time {value!r}", hint="use 30min, 2h, 7d or a date such as 2026-01-31T12:00Z"
         ) from None

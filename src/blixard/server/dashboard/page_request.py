@@ -308,7 +308,7 @@ def parse_time_field(fields: Mapping[str, list[str]], name: str) -> dt.datetime 
     text = get_first(fields, name)
     try:
         return dt.datetime.fromisoformat(text).astimezone(dt.UTC) if text else None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidRequest(f"invalid time {text[:40]!r}", field=name) from None
 
 
@@ -340,7 +340,7 @@ def _parse_fields(raw: bytes) -> dict[str, list[str]]:
 def _read_flash(scope: HTTPScope) -> str:
     try:
         return base64.urlsafe_b64decode(get_cookie(scope, FLASH_COOKIE) or "").decode()
-    except (binascii.Error, UnicodeDecodeError):
+    except binascii.Error, UnicodeDecodeError:
         return ""
 
 

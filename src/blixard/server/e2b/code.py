@@ -125,7 +125,7 @@ class CodeContext(msgspec.Struct, frozen=True):
         language, _, rest = name.partition(".")
         try:
             directory = bytes.fromhex(rest.partition(".")[2]).decode()
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             directory = ""
         if name == DEFAULT_CONTEXT:
             return cls(name, LANGUAGES[0], HOME)
@@ -249,7 +249,7 @@ class CellPort:
             code += f"\n__kernel__({context.language!r}, '')"
         try:
             return await self._prepare(request, context, code)
-        except (InvalidRequest, NotSupportedHere):
+        except InvalidRequest, NotSupportedHere:
             await request.sandboxes.end_context(request.sandbox, context.id)
             raise
 

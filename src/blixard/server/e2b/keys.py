@@ -20,5 +20,5 @@ def key_to_token(key: str) -> str:
         raise Unauthenticated("the API key is not valid", hint="create one with `blixard token create NAME --e2b`")
     try:
         return _PREFIX + base64.urlsafe_b64encode(bytes.fromhex(key[4:])).decode().rstrip("=")
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raise Unauthenticated("the API key is not valid") from None

@@ -235,7 +235,7 @@ async def follow(request: E2bRequest, process: ProcessSelector, output: ProgramO
                 keepalive,
             )
             events = b""
-    except (Conflict, SandboxNotFound):  # deleted, or paused with its memory
+    except Conflict, SandboxNotFound:  # deleted, or paused with its memory
         yield _STOPPED
     except BlixardError as error:
         yield encode_frame(end_of_stream(error), is_last=True)

@@ -130,5 +130,5 @@ def _find_packages(script: str) -> list[str]:
         words = shlex.split(script)
         is_install = words[:2] == ["pip", "install"] and "\n" not in script.strip()
         return [line.text for line in parse_packages(words[2:])] if is_install else []
-    except (ValueError, InvalidRequest):
+    except ValueError, InvalidRequest:
         return []

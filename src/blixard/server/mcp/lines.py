@@ -40,7 +40,7 @@ def find_id(line: bytes) -> str | int | None:
             check_value_count(object, line)
             request = json.loads(line)
             found = request.get("id") if isinstance(request, dict) else None
-        except (ValueError, RecursionError, LimitExceeded):
+        except ValueError, RecursionError, LimitExceeded:
             match = _FIRST.match(line) or _LAST.search(line[-END_BYTES:])
             found = json.loads(match[1]) if match else None
         if isinstance(found, str | int):

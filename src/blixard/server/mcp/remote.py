@@ -139,7 +139,7 @@ class RemoteAgent:
             check_value_count(object, message)
             request = msgspec.json.decode(message, type=Incoming)
             decoded: Object = msgspec.json.decode(message)
-        except (msgspec.DecodeError, RecursionError, LimitExceeded):
+        except msgspec.DecodeError, RecursionError, LimitExceeded:
             self._server.handle_message(message, send)
             return ""
         if request.id is None:

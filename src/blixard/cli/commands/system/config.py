@@ -73,7 +73,7 @@ def _read_recorded_periods(settings: Settings) -> dict[str, float]:
         }
         record = msgspec.json.decode(facts[FACT], type=PruningRecord) if FACT in facts else None
         return inherit_periods(list_unset_retentions(settings), record, storage.data_dir)
-    except (BlixardError, OSError, apsw.Error):
+    except BlixardError, OSError, apsw.Error:
         return {}
 
 

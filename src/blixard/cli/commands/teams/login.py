@@ -93,7 +93,7 @@ def _client_name() -> str:
     """Return the name that identifies this client on the confirmation page."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         user = str(os.getuid())
     return f"{user}@{socket.gethostname()}"[:100]
 

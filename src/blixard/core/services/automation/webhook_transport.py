@@ -105,7 +105,7 @@ class HttpWebhookTransport:
         )
         try:
             return await post()
-        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
+        except aiohttp.ServerDisconnectedError, aiohttp.ClientOSError:
             if not trace["is_reused"]:
                 raise
         return await post()

@@ -39,7 +39,7 @@ async def check_new_url(data_dir: Path, url: str, blobs: BlobStore) -> None:
         for digest in digests[:SAMPLE_SIZE]:
             await blobs.stat(digest)
         await _check_all_listed(set(digests[SAMPLE_SIZE:]), blobs)
-    except (StoreUnavailable, TimeoutError):  # An outage does not keep a server from starting.
+    except StoreUnavailable, TimeoutError:  # An outage does not keep a server from starting.
         return
     except BlobNotFound as error:
         raise ConfigError(

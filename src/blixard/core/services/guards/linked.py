@@ -78,7 +78,7 @@ class LinkedDirectories:
             return _is_in_other_store(path) or (path / MARKER).read_text("ascii") != self._cluster.find_store_id()
         except FileNotFoundError:  # The disk may be too full for a marker, and only deleting can free it.
             return False
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             return True
 
     def _mark(self, path: Path, *, replace: bool) -> None:

@@ -132,7 +132,7 @@ class CeleryTasks:
                     data = arguments if blob is None else await self._blobs.get(blob)
                     (text,), _ = msgspec.json.decode(data, type=tuple[tuple[str], object])
                     value = msgspec.json.decode(text, type=expected)
-                except (BlobNotFound, msgspec.DecodeError, UnicodeError, RecursionError):
+                except BlobNotFound, msgspec.DecodeError, UnicodeError, RecursionError:
                     continue
                 yield job_id, value
 
@@ -151,6 +151,6 @@ def _list_keys(ids: Sequence[object], stamps: Mapping[str, object]) -> Iterator[
 def _is_in_chord(message: _Message) -> bool:
     try:
         _, _, canvas = msgspec.json.decode(message.body, type=tuple[msgspec.Raw, msgspec.Raw, _Canvas])
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return message.headers.group is not None  # The headers of a pickled message do not tell a chord from a group.
     return bool(canvas.chord) or any(link.options.get("chord") for link in canvas.chain or ())

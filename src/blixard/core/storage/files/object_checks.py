@@ -51,7 +51,7 @@ async def _try(request: Awaitable[object], if_denied: str, if_unsupported: str =
     """Return the hint that applies to a request's refusal, or an empty string."""
     try:
         await asyncio.wait_for(request, CHECK_SECONDS)
-    except (PermissionDeniedError, UnauthenticatedError):
+    except PermissionDeniedError, UnauthenticatedError:
         return if_denied
     except (BaseError, OSError) as error:
         if _UNSUPPORTED.search(str(error)):

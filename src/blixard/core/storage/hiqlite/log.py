@@ -212,7 +212,7 @@ class ReplicatedLog:
         try:
             async with asyncio.timeout(2 * seconds):  # the node's own timeout starts only once it is connected
                 await self._node.read([], True, 0, seconds)
-        except (blixard_hiqlite.HiqliteError, TimeoutError):
+        except blixard_hiqlite.HiqliteError, TimeoutError:
             return False
         return True
 

@@ -22,7 +22,7 @@ def read_record(path: Path, kind: type[T]) -> T | None:
     """Return a record, or None if it is missing or unreadable."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -51,7 +51,7 @@ class CopyCheck:
             is_copy = self.is_copy(connection)
             if is_copy or _find_file(connection) != self._file:
                 is_copy = self._record(connection, on_copy)
-        except (apsw.FullError, apsw.IOError, apsw.CorruptError, apsw.BusyError):
+        except apsw.FullError, apsw.IOError, apsw.CorruptError, apsw.BusyError:
             if is_copy:  # Any other store must still open on a full or failing disk.
                 raise
         else:

@@ -107,7 +107,7 @@ class FileUpload(msgspec.Struct, frozen=True):
             content = seen.record(item.name, _read_content(item))
             try:
                 first = next(content, b"")
-            except (FileNotFoundError, PermissionError):
+            except FileNotFoundError, PermissionError:
                 if item.is_found:
                     continue
                 raise
@@ -191,7 +191,7 @@ def _list_directory(directory: str, *, is_found: bool) -> list[os.DirEntry[str]]
     try:
         with os.scandir(directory) as entries:
             return sorted(entries, key=lambda entry: entry.name)
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         if is_found:
             return []
         raise

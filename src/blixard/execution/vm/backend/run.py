@@ -205,7 +205,7 @@ class Run(TaskRunner):
                 if self.last_packet is not None:
                     raise ValueError("duplicate result")  # noqa: TRY301 -- shares the handler below
                 self.last_packet = read_last_packet(self._execution, packet)
-            except (ValueError, msgspec.DecodeError, RecursionError):
+            except ValueError, msgspec.DecodeError, RecursionError:
                 self.kill_for_protocol_violation()
                 return
 

@@ -81,7 +81,7 @@ def load_cached(directory: Path, host: dict[str, str], failure_seconds: float = 
     try:
         with (directory / CACHE_FILE).open("rb") as file:
             result = msgspec.json.decode(file.read(MAX_CACHE_BYTES), type=KvmFinding)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+    except OSError, msgspec.MsgspecError, UnicodeDecodeError:
         return None
     is_current = result.works or 0 <= time.time() - result.probed_at < failure_seconds
     return result if result.host == host and is_current else None

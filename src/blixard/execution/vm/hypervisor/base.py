@@ -125,7 +125,7 @@ class BaseHypervisor(ABC):
                 if (stamp := file_stamp(found.path)) != self._stamp:
                     self._inspect(found, stamp)
                 self._confinement = found
-            except (NotSupportedHere, OSError):
+            except NotSupportedHere, OSError:
                 # An upgrade may be in progress. A VM that then fails to start is retried, but a refused job is not.
                 if self._confinement is None:
                     raise

@@ -173,7 +173,7 @@ class ConfinedMachine(ABC):
             return 0
         try:
             lines = Path(f"/proc/{self._child}/smaps_rollup").read_text().splitlines()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return 0
         # The kernel calls a template's page private while only one clone has read it, and a snapshot reads them all.
         field = "Anonymous:" if self.shares_template else "Private"

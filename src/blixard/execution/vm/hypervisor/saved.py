@@ -155,7 +155,7 @@ def read_suspended_host(directory: Path) -> str:
     """Return the description of the host that saved a VM, or an empty string if the manifest is missing or corrupt."""
     try:
         return _read_manifest(directory).host
-    except (FileNotFoundError, CorruptTemplate):
+    except FileNotFoundError, CorruptTemplate:
         return ""
 
 

@@ -98,7 +98,7 @@ class ImageStore:
             return msgspec.json.decode((self.directory / NAMES).read_bytes(), type=dict[str, str])
         except FileNotFoundError:
             return {}
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             found = sorted(self._list_manifests(), key=lambda manifest: manifest.created)
             return {manifest.spec.name: manifest.digest for manifest in found}
 

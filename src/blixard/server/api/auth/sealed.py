@@ -28,5 +28,5 @@ async def unseal(plane: ControlPlane, text: str, kind: type[T], purpose: str) ->
     try:
         content = await asyncio.to_thread(plane.keys.open, base64.urlsafe_b64decode(text).decode(), purpose)
         return msgspec.json.decode(content, type=kind)
-    except (ConfigError, binascii.Error, UnicodeError, ValueError, msgspec.DecodeError):
+    except ConfigError, binascii.Error, UnicodeError, ValueError, msgspec.DecodeError:
         return None

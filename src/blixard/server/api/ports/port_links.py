@@ -85,7 +85,7 @@ class PortLinks:
         try:
             content = await asyncio.to_thread(self._plane.keys.open, proof, _PURPOSE)
             record = msgspec.json.decode(content, type=LinkRecord)
-        except (ConfigError, msgspec.DecodeError):
+        except ConfigError, msgspec.DecodeError:
             record = None
         if record is None or record.target != target:
             raise Unauthenticated("the link is not valid for this address", hint=LINK_HINT)

@@ -61,7 +61,7 @@ def read_arguments(text: str, payload: Payload, types: str | None, results: Sequ
     shape, description = _describe_shape(payload)
     try:
         arguments = msgspec.json.decode(raw, type=shape)
-    except (msgspec.ValidationError, RecursionError):
+    except msgspec.ValidationError, RecursionError:
         raise InvalidRequest(f"the arguments must be {description}", field=ARGUMENTS) from None
     if isinstance(payload, FunctionPayload):
         _check_types(arguments, types)
@@ -85,7 +85,7 @@ def _check_types(arguments: tuple[list[Any], dict[str, Any]], types: str | None)
     codec = ValueCodec(lambda: ANYTHING, is_inline=False, keeps_types=True)
     try:
         positional, named = msgspec.convert(decode_types(types) or [{}, {}], tuple[dict[str, Any], dict[str, Any]])
-    except (NotCarried, msgspec.ValidationError):
+    except NotCarried, msgspec.ValidationError:
         raise InvalidRequest("the stored types of the arguments are malformed", field=ARGUMENTS) from None
     nodes = [(str(index + 1), value, positional.get(str(index))) for index, value in enumerate(arguments[0])]
     for name, value, node in nodes + [(repr(name), value, named.get(name)) for name, value in arguments[1].items()]:

@@ -124,5 +124,5 @@ class RecordStore:
 def _read_serial(files: SandboxFiles) -> int:
     try:
         return int(files.read(SERIAL_FILE))
-    except (InvalidRequest, NotFound, ValueError):
+    except InvalidRequest, NotFound, ValueError:
         return 0

@@ -87,5 +87,5 @@ class Repairer:
 def _read_cursor(path: Path | None) -> int | None:
     try:
         return None if path is None else int(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

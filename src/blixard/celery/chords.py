@@ -8,6 +8,7 @@ from typing import Any  # The arguments of tasks are arbitrary.
 from celery import Task
 from celery.app.task import Context
 from celery.backends.base import Backend
+lazy from django_celery_results.models import ChordCounter, GroupResult
 
 from blixard.celery.history import History
 
@@ -59,8 +60,6 @@ def _remove_earlier_result(backend: Backend, request: Context) -> None:
 
 def _protect_counter(task: Task, request: Context, history: History) -> None:
     """Replace the chord's counter with polling if the task may already have been counted."""
-    from django_celery_results.models import ChordCounter, GroupResult
-
     app = task.app
     backend = task.backend
     counters = ChordCounter.objects.filter(group_id=request.group)

@@ -15,9 +15,9 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy import apsw
 
 from blixard.cli.invocation import Invocation
 from blixard.core.services.cluster import MIN_FREE_BYTES
@@ -27,10 +27,26 @@ from blixard.errors import BlixardError, ConfigError, NotSupportedHere, StoreUna
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import E2bUse, TokenView
 from blixard.system.platforms import IS_LINUX, IS_MACOS, USE_LINUX
-
-if TYPE_CHECKING:
-    from blixard.config.settings import Settings
-    from blixard.execution.backends.contract import BackendInfo, ExecutionBackend
+lazy from blixard.cli.local_vms import vm_directory
+lazy from blixard.cli.trial_job import run_trial_job
+lazy from blixard.config.recorded import read_recorded
+lazy from blixard.config.settings import Settings
+lazy from blixard.core.services.views import token_view
+lazy from blixard.core.storage.repositories.teams.tokens import StoredToken
+lazy from blixard.core.storage.sqlite.existing import read_table
+lazy from blixard.embedded.client import is_served
+lazy from blixard.execution.backends.contract import BackendInfo, BackendSettings, ExecutionBackend
+lazy from blixard.execution.backends.findings import ProbeCache
+lazy from blixard.execution.backends.sandbox.cgroups import CONTROLLERS, find_hierarchies
+lazy from blixard.execution.backends.sandbox.probe import suggest_fix
+lazy from blixard.execution.vm.hypervisor.bubblewrap import find_bubblewrap
+lazy from blixard.execution.vm.image.store import ImageStore
+lazy from blixard.execution.vm.setup import PROCESSOR, list_missing
+lazy from blixard.execution.worker.microvm import VM_ISOLATIONS, UnavailableVmBackend
+lazy from blixard.infrastructure import ProductionInfrastructureFactory
+lazy from blixard.infrastructure.vms import create_hypervisor, hypervisor_name
+lazy from blixard.infrastructure.workers import WORKER_TYPES
+lazy from blixard.system.filesystem import check_local
 
 DEFAULT_JOBS = "default jobs"
 """The check of jobs that request no isolation level. Its status is ``LIMITED`` if they could not be tested."""
@@ -95,9 +111,6 @@ def run_checks(invocation: Invocation) -> list[CheckResult]:
 
 def _is_meant_for_default_jobs(invocation: Invocation) -> bool:
     """Return false for a mere client, a server without a worker, and a host whose settings select other jobs."""
-    from blixard.config.recorded import read_recorded
-    from blixard.embedded.client import is_served
-
     settings = invocation.config.settings
     if settings.sandbox.minimum_isolation == "maximum" or _find_exclusion(settings):
         return False
@@ -174,8 +187,6 @@ def _find_exclusion(settings: Settings) -> ConfigError | None:
 
 def _try_job(invocation: Invocation, isolation: Isolation, findings: list[CheckResult]) -> bool:
     """Return whether a job runs at this level, and record a failure in ``findings``."""
-    from blixard.cli.trial_job import run_trial_job
-
     name = f"{WorkerType.PROCESS} jobs, {isolation}"
     if _find_missing(findings, name):
         return False
@@ -214,14 +225,10 @@ def _check_python() -> Iterator[CheckResult]:
 
 
 def _check_sqlite() -> Iterator[CheckResult]:
-    import apsw
-
     yield CheckResult(check="sqlite", status=Status.OK, found=f"{apsw.sqlite_lib_version()} (via apsw)", essential=True)
 
 
 def _check_data_dir(path: Path) -> Iterator[CheckResult]:
-    from blixard.system.filesystem import check_local
-
     existing = next(candidate for candidate in (path, *path.parents) if candidate.exists())
     name = "data directory"
     if not existing.is_dir() or not os.access(existing, os.W_OK):
@@ -251,8 +258,6 @@ def _check_data_dir(path: Path) -> Iterator[CheckResult]:
 
 def _check_user_namespaces() -> Iterator[CheckResult]:
     """Try to create a user namespace. The sysctls are not conclusive: an AppArmor profile can exempt a program."""
-    from blixard.execution.backends.sandbox.probe import suggest_fix
-
     name = "user namespaces"
     if failure := _try_user_namespace():
         found, fix = f"creation failed: {failure}", suggest_fix(f"unshare: {failure}")
@@ -276,8 +281,6 @@ def _try_user_namespace() -> str | None:
 
 
 def _check_bubblewrap() -> Iterator[CheckResult]:
-    from blixard.execution.vm.hypervisor.bubblewrap import find_bubblewrap
-
     try:
         path, version = find_bubblewrap()
     except NotSupportedHere as error:
@@ -288,8 +291,6 @@ def _check_bubblewrap() -> Iterator[CheckResult]:
 
 def _check_cgroups() -> Iterator[CheckResult]:
     """Find out which cgroup limits a worker with this process's privileges can set, by trying to set them."""
-    from blixard.execution.backends.sandbox.cgroups import CONTROLLERS, find_hierarchies
-
     available = {name: hierarchy for hierarchy in find_hierarchies() for name in hierarchy.controllers}
     missing = [name for name in CONTROLLERS if name not in available]
     directories = ", ".join(sorted({f"{available[name].directory} (v{available[name].version})" for name in available}))
@@ -331,11 +332,6 @@ def _read(path: str) -> str:
 
 
 def _check_backends(invocation: Invocation) -> Iterator[CheckResult]:
-    from blixard.execution.backends.contract import BackendSettings
-    from blixard.execution.worker.microvm import VM_ISOLATIONS, UnavailableVmBackend
-    from blixard.infrastructure import ProductionInfrastructureFactory
-    from blixard.infrastructure.workers import WORKER_TYPES
-
     factory = ProductionInfrastructureFactory(invocation.config.settings)
     with tempfile.TemporaryDirectory(prefix="blixard-doctor-") as scratch:
         for worker_type in WORKER_TYPES:
@@ -354,11 +350,6 @@ def _check_backends(invocation: Invocation) -> Iterator[CheckResult]:
 
 def _check_vms(invocation: Invocation) -> Iterator[CheckResult]:
     """Check the prerequisites for VMs, whether VMs run on this host, and whether the image has been built."""
-    from blixard.cli.local_vms import vm_directory
-    from blixard.execution.vm.image.store import ImageStore
-    from blixard.execution.vm.setup import PROCESSOR, list_missing
-    from blixard.infrastructure.vms import hypervisor_name
-
     settings, name = invocation.config.settings, "virtual machines"
     if settings.vm.skip:
         fix = "unset SKIP_VM_MANAGER, or vm.skip in the configuration"
@@ -387,9 +378,6 @@ def _check_vms(invocation: Invocation) -> Iterator[CheckResult]:
 
 def _check_hypervisor(invocation: Invocation, directory: Path) -> CheckResult:
     """Clone a VM, as every job does, because a hypervisor that starts may still fail to clone."""
-    from blixard.execution.backends.findings import ProbeCache
-    from blixard.infrastructure.vms import create_hypervisor
-
     name = "hypervisor"
 
     async def clone(scratch: Path) -> None:
@@ -453,8 +441,6 @@ def _backend_result(worker_type: WorkerType, isolation: Isolation, info: Backend
 
 
 def _check_server(invocation: Invocation) -> Iterator[CheckResult]:
-    from blixard.embedded.client import is_served
-
     settings = invocation.config.settings
     if not settings.server.url and not (IS_LINUX or IS_MACOS):
         found = "not configured, and jobs run only on Linux and macOS"
@@ -504,9 +490,6 @@ def _check_e2b_keys(invocation: Invocation) -> Iterator[CheckResult]:
 
 def _list_tokens(invocation: Invocation) -> list[TokenView]:
     """Return all tokens in the data directory, or those of a remote server that the caller may see."""
-    from blixard.core.services.views import token_view
-    from blixard.core.storage.repositories.teams.tokens import StoredToken
-    from blixard.core.storage.sqlite.existing import read_table
 
     async def fetch() -> list[TokenView]:
         async with asyncio.timeout(SERVER_SECONDS), invocation.connect() as client:

@@ -11,7 +11,6 @@ import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,9 +24,8 @@ from blixard.errors import ConfigError, Conflict, StoreUnavailable
 from blixard.protocol.cluster import CreateJoinTokenRequest, NodeAddresses
 from blixard.system.filesystem import make_private_directory
 from blixard.system.locks import FileLock
-
-if TYPE_CHECKING:
-    from blixard.client.http import HttpClient
+lazy from blixard.client.http import HttpClient
+lazy from blixard.client.links.http_link import ServerAddress
 
 HOST = "127.0.0.1"
 PORT_STEP = 10
@@ -278,9 +276,6 @@ class DevCluster:
                     await asyncio.sleep(CATCH_UP_POLL_SECONDS)
 
     def _open_client(self, data_dir: Path) -> HttpClient:
-        from blixard.client.http import HttpClient
-        from blixard.client.links.http_link import ServerAddress
-
         return HttpClient(ServerAddress(socket=data_dir / "server.sock"))
 
     async def _join(self, number: int, first: Path) -> None:

@@ -11,6 +11,8 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
+lazy import termios
+lazy import tty
 
 from blixard.execution.backends.readiness import wait_until_ready
 from blixard.system.platforms import IS_MACOS, IS_WINDOWS
@@ -62,9 +64,6 @@ else:
     @contextlib.contextmanager
     def unbuffered_keys(descriptor: int, *, is_raw: bool) -> Iterator[None]:
         """Deliver each key immediately and without echo. With ``is_raw``, Ctrl-C is an ordinary key."""
-        import termios
-        import tty
-
         before = termios.tcgetattr(descriptor)
         (tty.setraw if is_raw else tty.setcbreak)(descriptor, termios.TCSADRAIN)  # preserves type-ahead
         try:

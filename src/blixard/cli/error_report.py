@@ -9,6 +9,10 @@ import re
 import shlex
 import sys
 from collections.abc import Sequence
+lazy import traceback
+lazy from difflib import get_close_matches
+
+lazy from click import Abort, ClickException, NoSuchOption
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note
@@ -26,6 +30,8 @@ from blixard.errors import (
     shorten,
     unencodable_error,
 )
+lazy from blixard.execution.backends.shortage import explain_thread_error
+lazy from blixard.telemetry import Logger
 
 USAGE = 2
 TIMED_OUT = 124
@@ -84,8 +90,6 @@ def report(error: BaseException, invocation: Invocation, argv: Sequence[str] = (
 
 
 def _log_error(error: BaseException) -> int:
-    from blixard.telemetry import Logger
-
     if isinstance(error, BlixardError):
         Logger(__name__).error(str(error), hint=error.hint)
         return get_exit_code(error)
@@ -95,8 +99,6 @@ def _log_error(error: BaseException) -> int:
 
 
 def _print_traceback(error: BaseException) -> None:
-    import traceback
-
     note("".join(traceback.format_exception(error)).rstrip("\n"))
 
 
@@ -134,8 +136,6 @@ def should_use_color() -> bool:
 
 def _print_usage_error(error: BaseException, argv: Sequence[str]) -> int | None:
     """Print a usage error raised by Click and return its exit code. Return None for any other error."""
-    from click import Abort, ClickException, NoSuchOption
-
     if isinstance(error, Abort):
         return INTERRUPTED
     if not isinstance(error, ClickException):
@@ -190,8 +190,6 @@ def _job_option_hint(error: BaseException, option: str, path: str, argv: Sequenc
 
 def _spelling_hint(error: BaseException, option: str) -> str | None:
     """Suggest options with a similar name. Click's suggestions are looser, because it also compares the dashes."""
-    from difflib import get_close_matches
-
     options = {name.lstrip("-"): name for name in getattr(error, "possibilities", None) or ()}
     similar = sorted(options[name] for name in get_close_matches(option.lstrip("-"), options, cutoff=0.65))
     if not similar:
@@ -216,8 +214,6 @@ def _report_bug(error: BaseException, invocation: Invocation) -> int:
 
 def _describe_unexpected(error: BaseException) -> tuple[str, str | None, int]:
     """Return the message, hint and exit code for an exception that is not a ``BlixardError``."""
-    from blixard.execution.backends.shortage import explain_thread_error
-
     if (shortage := explain_thread_error(error)) is not None:
         return shortage.message, shortage.hint, OURS
     if isinstance(error, UnicodeEncodeError):

@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING
 
 from blixard.cli.output import note
 from blixard.client.store_monitor import FIRST_PROBE_SECONDS, StoreMonitor
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
+lazy from blixard.client.async_client import AsyncClient
 
 
 @contextlib.asynccontextmanager

@@ -6,7 +6,6 @@ import asyncio
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -16,9 +15,12 @@ from blixard.domain.requirements import JobRequirements
 from blixard.domain.vm import VmView
 from blixard.errors import Conflict, ServerUnreachable, VmNotFound
 from blixard.system.platforms import IS_LINUX
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.control import ControlClient
+lazy from blixard.cli.views.build_view import show_build
+lazy from blixard.execution.vm.control import ControlClient
+lazy from blixard.execution.vm.image.builder import ensure_default_image
+lazy from blixard.execution.vm.image.store import ImageStore
+lazy from blixard.execution.vm.owner import CONTROL, live_owners
+lazy from blixard.infrastructure.vms import FIRECRACKER, find_missing_for_vms, hypervisor_name
 
 RESPONSE_TIMEOUT = 10.0
 
@@ -37,9 +39,6 @@ def vm_directory(invocation: Invocation) -> Path:
 
 async def find_vms(directory: Path) -> list[LocalVm]:
     """Return the VMs of all workers that use this directory, oldest first, skipping workers that have exited."""
-    from blixard.execution.vm.control import ControlClient  # Imported lazily: it needs Linux.
-    from blixard.execution.vm.owner import CONTROL, live_owners
-
     clients = [ControlClient(owner / CONTROL) for owner in live_owners(directory / "run")]
     responses = await asyncio.gather(*(_list_vms(client) for client in clients))
     found = [LocalVm(vm, client) for client, vms in zip(clients, responses, strict=True) for vm in vms]
@@ -83,8 +82,6 @@ def ensure_image(invocation: Invocation, requirements: JobRequirements) -> bool:
     """
     if invocation.is_served or not IS_LINUX:
         return True
-    from blixard.execution.vm.image.store import ImageStore
-    from blixard.infrastructure.vms import find_missing_for_vms
 
     settings = invocation.config.settings
     store = ImageStore(vm_directory(invocation) / "images")
@@ -105,11 +102,6 @@ def ensure_image(invocation: Invocation, requirements: JobRequirements) -> bool:
 
 def build_image(invocation: Invocation) -> str:
     """Build or update the default image, and return its digest."""
-    from blixard.cli.views.build_view import show_build
-    from blixard.execution.vm.image.builder import ensure_default_image
-    from blixard.execution.vm.image.store import ImageStore
-    from blixard.infrastructure.vms import FIRECRACKER, hypervisor_name
-
     needs_vsock = hypervisor_name(invocation.config.settings) == FIRECRACKER
     with show_build(quiet=invocation.quiet) as progress:
         return ensure_default_image(

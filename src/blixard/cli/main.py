@@ -10,6 +10,13 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from blixard.cli.invocation import Invocation
+lazy from blixard.cli.error_report import BROKEN_PIPE, report
+lazy from blixard.cli.parsing.aliases import expand_aliases
+lazy from blixard.cli.parsing.catalogue import COMPLETE_VARIABLE, HELP_ALL
+lazy from blixard.cli.parsing.click_commands import run_command
+lazy from blixard.cli.parsing.completion_protocol import answer_completion
+lazy from blixard.cli.parsing.root import build_root
+lazy from blixard.cli.streams import OutputClosed
 
 GC_THRESHOLD = 80_000
 """The garbage collector's threshold for generation 0. A short command allocates fewer objects."""
@@ -20,7 +27,7 @@ def main() -> NoReturn:
     # Imported modules never become garbage, and repeated GC passes over them take a quarter of the startup time.
     gc.set_threshold(GC_THRESHOLD)
     if sys.platform == "win32":
-        from blixard.cli.console import enable_escape_sequences
+        from blixard.cli.console import enable_escape_sequences  # It exists only there.
 
         enable_escape_sequences()
     else:  # An ignored SIGCHLD is inherited from the parent, and would hide the exit status of child processes.
@@ -52,14 +59,7 @@ def run_command_line(arguments: Sequence[str], invocation: Invocation | None = N
 
 
 def _run(arguments: Sequence[str], invocation: Invocation) -> object:
-    from blixard.cli.parsing.aliases import expand_aliases
-    from blixard.cli.parsing.catalogue import COMPLETE_VARIABLE, HELP_ALL
-    from blixard.cli.parsing.click_commands import run_command
-    from blixard.cli.parsing.root import build_root
-
     if request := os.environ.get(COMPLETE_VARIABLE):
-        from blixard.cli.parsing.completion_protocol import answer_completion
-
         return answer_completion(build_root(), request)
     argv = expand_aliases(arguments)
     if HELP_ALL in argv[: argv.index("--") if "--" in argv else None]:
@@ -69,9 +69,6 @@ def _run(arguments: Sequence[str], invocation: Invocation) -> object:
 
 
 def _report(error: BaseException, invocation: Invocation, arguments: Sequence[str]) -> int:
-    from blixard.cli.error_report import BROKEN_PIPE, report
-    from blixard.cli.streams import OutputClosed
-
     try:
         return report(error, invocation, arguments[: arguments.index("--")] if "--" in arguments else arguments)
     except OSError, OutputClosed:  # Standard error is closed as well.

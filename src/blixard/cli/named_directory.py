@@ -9,6 +9,8 @@ from blixard.client.links.http_link import HttpLink, ServerAddress
 from blixard.config.layers import COMMAND_LINE
 from blixard.errors import ConfigError, StoreUnavailable
 from blixard.protocol.system import LIVE
+lazy from blixard.core.cluster.store_lookup import find_store_id
+lazy from blixard.embedded.client import is_served
 
 
 class NamedDirectoryLink(HttpLink):
@@ -32,8 +34,6 @@ class NamedDirectoryLink(HttpLink):
 
     async def _check_directory(self) -> None:
         if store_id := _identify(self._data_dir):
-            from blixard.embedded.client import is_served
-
             await self.call(LIVE)
             # A node's copy and a disk's snapshot have the ID of their original, but no server.
             if self._stores.latest == store_id and is_served(self._data_dir):
@@ -51,7 +51,6 @@ def _identify(data_dir: Path) -> str | None:
     """Return the ID of the store in a directory, or None if it has none that this user can read."""
     if sys.platform == "win32":
         return None
-    from blixard.core.cluster.store_lookup import find_store_id
 
     try:
         return find_store_id(data_dir)

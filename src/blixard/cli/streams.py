@@ -8,6 +8,7 @@ import signal
 import sys
 from collections.abc import Callable
 from typing import TextIO
+lazy import select
 
 SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP")
 """Signals that stop a command gracefully."""
@@ -54,8 +55,6 @@ def _retry_when_writable(stream: TextIO, operation: Callable[..., int | None], *
         try:
             return operation(*data)
         except BlockingIOError as error:
-            import select
-
             select.select([], [stream], [])
             if error.characters_written:
                 return error.characters_written

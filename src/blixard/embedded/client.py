@@ -8,7 +8,7 @@ import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from blixard.client.async_client import AsyncClient
 from blixard.client.links.link import ClientMode, EventCursor, Link, Request
@@ -18,15 +18,21 @@ from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.errors import InternalError, OutcomeUnknown, ServerUnreachable, StoreUnavailable
 from blixard.protocol.events import EventFilter, StreamEvent
 from blixard.system.locks import is_free
-
-if TYPE_CHECKING:
-    from blixard.config.settings import Settings
-    from blixard.core.services.control_plane import ControlPlane
-    from blixard.embedded.job_supervisor import EmbeddedJobSupervisor
-    from blixard.embedded.submitter import Submitter
-    from blixard.execution.worker.processes.child import ChildWorker
-    from blixard.infrastructure import InfrastructureFactory
-    from blixard.protocol.transport.port_streams import ClientStream
+lazy from blixard.client.links.http_link import HttpLink, ServerAddress
+lazy from blixard.client.links.outage import GIVE_UP_SECONDS
+lazy from blixard.config.recorded import has_explicit_retention
+lazy from blixard.config.settings import Settings
+lazy from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.embedded.job_supervisor import EmbeddedJobSupervisor
+lazy from blixard.embedded.local_link import LocalLink
+lazy from blixard.embedded.pruning_alert import relay_pruning_alert
+lazy from blixard.embedded.submitter import Submitter
+lazy from blixard.execution.worker.processes.child import ChildWorker
+lazy from blixard.execution.worker.processes.prefork import has_preforked
+lazy from blixard.execution.worker.processes.program_config import build_program_config
+lazy from blixard.infrastructure import InfrastructureFactory, ProductionInfrastructureFactory
+lazy from blixard.protocol.transport.port_streams import ClientStream
+lazy from blixard.system.unix_sockets import are_peers_anonymous
 
 STOP_MARGIN_SECONDS = 5.0
 RESTART_SECONDS = 20.0
@@ -231,9 +237,6 @@ class DirectoryLink(Link):
         return (self._data_dir / "cluster.json").exists()
 
     def _get_factory(self) -> InfrastructureFactory:
-        from blixard.execution.worker.processes.prefork import has_preforked
-        from blixard.infrastructure import ProductionInfrastructureFactory
-
         has_worker = has_preforked()  # preforked for this process's only job
         return self._injected_factory or ProductionInfrastructureFactory(
             self._settings,
@@ -244,10 +247,6 @@ class DirectoryLink(Link):
         )
 
     async def _connect_to_server(self) -> Link:
-        from blixard.client.links.http_link import HttpLink, ServerAddress
-        from blixard.client.links.outage import GIVE_UP_SECONDS
-        from blixard.system.unix_sockets import are_peers_anonymous
-
         address = ServerAddress(
             socket=self._data_dir / "server.sock",
             token=self._settings.server.token if are_peers_anonymous() else "",
@@ -264,10 +263,6 @@ class DirectoryLink(Link):
         return link
 
     async def _open_store(self) -> Link:
-        # Imported lazily, because clients of a server do not need the store.
-        from blixard.embedded.local_link import LocalLink
-        from blixard.embedded.submitter import Submitter
-
         factory = self._get_factory()
         plane = factory.create_control_plane()
         self._opened.push_async_callback(plane.close)
@@ -286,21 +281,12 @@ class DirectoryLink(Link):
 
     async def _open_worker(self, factory: InfrastructureFactory, plane: ControlPlane, submitter: Submitter) -> Link:
         """Return a link to the store that runs jobs in a child worker while the client waits for them."""
-        from blixard.config.recorded import has_explicit_retention
-        from blixard.embedded.job_supervisor import EmbeddedJobSupervisor
-        from blixard.embedded.local_link import LocalLink
-        from blixard.execution.worker.processes.child import ChildWorker
-        from blixard.execution.worker.processes.prefork import has_preforked
-        from blixard.execution.worker.processes.program_config import build_program_config
-
         config = build_program_config(self._settings, submitter=submitter.id, namespace=self._namespace)
         grace = self._settings.server.shutdown_grace
         self._child = child = ChildWorker(config, stop_seconds=grace + STOP_MARGIN_SECONDS)
         supervisor = EmbeddedJobSupervisor(plane, self._namespace, submitter, child, self._settings.storage)
         self._opened.push_async_callback(self._stop, child, plane, submitter, supervisor)
         if has_explicit_retention(self._settings):  # No other period can be shorter than the store's.
-            from blixard.embedded.pruning_alert import relay_pruning_alert
-
             await self._opened.enter_async_context(relay_pruning_alert(plane, child))
         if has_preforked():  # Let the worker start up while the job is being submitted.
             supervisor.check_blobs()

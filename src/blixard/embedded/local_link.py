@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -21,9 +21,7 @@ from blixard.protocol.jobs import GraphRequest, SubmitRequest, WhyView
 from blixard.protocol.route import Route
 from blixard.protocol.transport.decoding import round_trip_request
 from blixard.protocol.troubles import KEY_MISSING
-
-if TYPE_CHECKING:
-    from blixard.protocol.transport.port_streams import ClientStream
+lazy from blixard.protocol.transport.port_streams import ClientStream, relay
 
 CAPABILITY_CHECK_SECONDS = 2.0
 """Delay before checking whether this client's worker can run the job at all, since no other worker would."""
@@ -131,8 +129,6 @@ class LocalLink(Link):
             yield chunk
 
     async def connect_port(self, client: ClientStream, sandbox: str, port: int) -> None:
-        from blixard.protocol.transport.port_streams import relay
-
         async with self._plane.sandboxes.connect_port(self._namespace, sandbox, port) as connected:
             await relay(client, connected)
 

@@ -7,7 +7,7 @@ import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from blixard.config.settings import Settings
 from blixard.domain.rules.limits import MIB
@@ -20,10 +20,8 @@ from blixard.sandboxes.fleet.store import HostStore
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.images import SandboxImages
 from blixard.system.locks import FileLock
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.service import VmService
-    from blixard.sandboxes.vm.machines import SandboxMachines
+lazy from blixard.execution.vm.service import VmService
+lazy from blixard.sandboxes.vm.machines import SandboxMachines
 
 H = TypeVar("H", bound=SandboxHost)
 SCRATCH = "scratch"
@@ -58,8 +56,6 @@ async def open_host(
 
     @functools.cache
     def get_machines() -> SandboxMachines:
-        from blixard.sandboxes.vm.machines import SandboxMachines  # Imported lazily: few hosts run VMs.
-
         return SandboxMachines(get_vms(), factory.create_vm_settings(home), job_store)
 
     await backend.start()

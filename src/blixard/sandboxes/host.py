@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -60,9 +59,7 @@ from blixard.sandboxes.run import FREE_SPACE_HINT, SandboxRun
 from blixard.sandboxes.saved_tmp import get_tmp_limit
 from blixard.system.threads import finish_in_thread
 from blixard.telemetry import LogThrottle
-
-if TYPE_CHECKING:
-    from blixard.sandboxes.vm.machines import SandboxMachines
+lazy from blixard.sandboxes.vm.machines import SandboxMachines
 
 MAX_RETAINED_RUNS = 40
 """Number of sandboxes, including paused ones, whose latest programs can still be queried."""

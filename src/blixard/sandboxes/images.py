@@ -18,6 +18,8 @@ from blixard.sandboxes.fleet.store import HostStore
 from blixard.sandboxes.records import LOCK, VM, SandboxRecord
 from blixard.sandboxes.request import get_build_image
 from blixard.system.threads import finish_in_thread
+lazy from blixard.execution.worker.job_images import get_guest_image
+lazy from blixard.sandboxes.vm.disks import find_image, keep_image
 
 
 class PinnedImage(msgspec.Struct, frozen=True):
@@ -82,9 +84,6 @@ class SandboxImages:
         return None if mounted is None else PinnedImage(mounted, python)
 
     async def _add_disks(self, record: SandboxRecord, image: Image, lock: Path | None, directory: Path) -> PinnedImage:
-        from blixard.execution.worker.job_images import get_guest_image  # Imported lazily: few hosts run VMs.
-        from blixard.sandboxes.vm.disks import find_image, keep_image
-
         if (kept := find_image(directory)) is None:
             image = get_guest_image(msgspec.structs.replace(image, if_missing=False))
             mounted, python = await self._pin_with_python(record, image, lock)

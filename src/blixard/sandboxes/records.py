@@ -29,6 +29,7 @@ from blixard.protocol.boxes import (
     SandboxState,
     SandboxView,
 )
+lazy from blixard.sandboxes.request import check_durations, check_permissions, drop_revoked
 
 ENDED_SECONDS = 7 * 24 * 3600.0
 """How long the record of a deleted sandbox is kept."""
@@ -148,8 +149,6 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     def extend(self, request: ExtendSandboxRequest, allowed: SharedGrants | None, now: dt.datetime) -> bool:
         """Apply the request, dropping grants beyond ``allowed``. Return whether the permissions changed."""
-        from blixard.sandboxes.request import check_durations, check_permissions, drop_revoked  # slow to import
-
         old, fields = self.asked, msgspec.structs.asdict(request)
         del fields["drop_revoked"]
         new = msgspec.structs.replace(old, **{name: value for name, value in fields.items() if value is not None})

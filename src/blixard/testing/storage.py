@@ -9,7 +9,8 @@ import functools
 import uuid
 from contextlib import closing
 from importlib.resources import files
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
+lazy from collections.abc import Buffer
 
 import apsw
 from obstore.store import MemoryStore
@@ -19,9 +20,6 @@ from blixard.core.storage.sqlite.database import MEMORY, SqliteDatabase, configu
 from blixard.core.storage.sqlite.migrator import Migration, load_migrations, migrate
 from blixard.core.storage.sqlite.sqlite_errors import known_corruption
 from blixard.core.storage.sqlite.statement_keeper import STATEMENT_CACHE, StatementKeeper
-
-if TYPE_CHECKING:
-    from collections.abc import Buffer
 
 RESTORED_SCHEMA_VERSION = 1
 MIGRATIONS = files("blixard.core.storage") / "migrations"

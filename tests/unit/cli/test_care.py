@@ -328,7 +328,7 @@ def test_doctor_ends_with_1_when_something_essential_is_missing(shell: Shell, he
 @pytest.mark.usefixtures("_no_trial_job")
 def test_doctor_gives_each_piece_of_advice_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SKIP_VM_MANAGER", "1")
-    monkeypatch.setattr("blixard.execution.backends.sandbox.cgroups.find_hierarchies", tuple)
+    monkeypatch.setattr(checks, "find_hierarchies", tuple)
     monkeypatch.setattr("blixard.execution.backends.sandbox.backend.find_hierarchies", tuple)
     text = shell.run("doctor").out
     assert "without a cpu cgroup" in text
@@ -463,6 +463,6 @@ def test_what_brings_limits_of_memory_depends_on_the_kernel(
     monkeypatch: pytest.MonkeyPatch, command_line: str, fix: str
 ) -> None:
     monkeypatch.setattr(checks, "_read", {"/proc/cmdline": command_line}.__getitem__)
-    monkeypatch.setattr("blixard.execution.backends.sandbox.cgroups.find_hierarchies", lambda: ())
+    monkeypatch.setattr(checks, "find_hierarchies", lambda: ())
     (finding,) = checks._check_cgroups()
     assert (finding.status, fix in finding.fix) == (Status.LIMITED, True)

@@ -49,7 +49,7 @@ def fail_at(monkeypatch, levels, error=NotSupportedHere):
         if isolation in levels:
             raise error("the cause")
 
-    monkeypatch.setattr(trial_job, "run_trial_job", run)
+    monkeypatch.setattr(checks, "run_trial_job", run)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_a_server_fails_only_if_it_has_a_worker(has_worker, doctor, here, monkey
     fail_at(monkeypatch, "standard")
     (here / "data").mkdir()
     record_listening(here / "data", REMOTE["SERVER"], has_worker=has_worker)
-    monkeypatch.setattr("blixard.embedded.client.is_served", lambda _: True)
+    monkeypatch.setattr(checks, "is_served", lambda _: True)
     assert doctor(code=int(has_worker)).startswith("Default jobs cannot run here")
 
 
@@ -137,7 +137,7 @@ def test_vm_jobs_need_a_hypervisor(doctor, monkeypatch):
 @pytest.mark.integration
 def test_no_warning_without_qemu(shell, monkeypatch, caplog):
     fail_at(monkeypatch, "")
-    monkeypatch.setattr("blixard.infrastructure.vms.find_missing_for_vms", lambda _: "no QEMU")
+    monkeypatch.setattr("blixard.infrastructure.ProductionInfrastructureFactory.missing_for_vms", lambda _: "no QEMU")
     monkeypatch.setattr(checks, "_check_vms", lambda _: ())
     said = shell.run("doctor")
     assert "no QEMU" in said.out

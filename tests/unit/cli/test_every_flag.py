@@ -111,7 +111,7 @@ def submit(shell, here, monkeypatch):
 
     monkeypatch.setattr(FakeClient, "submit_many", submit_many)
     monkeypatch.setattr(NoLink, "send", send)
-    monkeypatch.setattr("blixard.cli.local_vms.ensure_image", lambda *_: True)
+    monkeypatch.setattr("blixard.cli.commands.run.ensure_image", lambda *_: True)
     (here / "list.txt").write_text("a\n")
     (here / "pyproject.toml").write_text('[project]\nname = "shop"\nversion = "1"\n')
 

@@ -19,7 +19,7 @@ from tests.unit.execution.vm.image.builds import Builds
 @pytest.fixture
 def shell_with_images(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shell:
     Builds().put_in_place(monkeypatch)
-    monkeypatch.setattr("blixard.execution.vm.setup.list_missing", lambda: ())
+    monkeypatch.setattr("blixard.cli.commands.system.image.list_missing", lambda: ())
     monkeypatch.setenv("BLIXARD_VM__DIRECTORY", str(tmp_path / "vm"))
     return shell
 

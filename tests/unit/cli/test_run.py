@@ -505,7 +505,7 @@ def test_repeated_submit_reports_the_existing_job(shell: Shell, state: JobState)
 def test_submit_tells_a_server_whose_worker_is_not_there_yet_from_none(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("blixard.embedded.client.is_served", lambda _: True)
+    monkeypatch.setattr("blixard.cli.invocation.is_served", lambda _: True)
     assert shell.run("submit", "hello.py").err == "pending; no worker is online yet; start one with `blixard worker`\n"
 
 
@@ -692,7 +692,7 @@ def test_no_machine_with_the_default_image_is_started_for_a_job_that_names_anoth
 ) -> None:
     seen = []
     monkeypatch.setattr(Invocation, "expect_worker", lambda _, expects, **__: seen.append(expects))
-    monkeypatch.setattr("blixard.cli.local_vms.ensure_image", lambda *_: True)
+    monkeypatch.setattr("blixard.cli.commands.run.ensure_image", lambda *_: True)
     shell.run("run", "--isolation", "maximum", *image, "--", "true")
     assert seen == [expected]
 

@@ -21,6 +21,7 @@ from celery.worker import state
 
 from blixard.celery.native.registry import is_cold_shutdown
 from blixard.system.platforms import IS_LINUX, IS_WINDOWS
+lazy from blixard.system.processes import list_descendants
 
 MARKER_VARIABLE = "_BLIXARD_POOL_PROCESS"
 """Identifies the descendants whose parents have exited. A subreaper would collect their zombies instead."""
@@ -108,8 +109,6 @@ def _list_running() -> dict[int, float]:
 
 
 def _stop_descendants(pid: int, started_at: float | None) -> set[int]:
-    from blixard.system.processes import list_descendants  # Imported lazily: Windows lacks its modules.
-
     stopped: set[int] = set()
     for _ in range(MAX_SEARCHES):
         found = set(_iter_marked(pid, started_at) if started_at and IS_LINUX else ())

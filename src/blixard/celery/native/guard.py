@@ -5,18 +5,16 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any  # Celery has no type annotations.
+from typing import Any  # Celery has no type annotations.
 
 from billiard.einfo import ExceptionInfo
 from celery.exceptions import TaskRevokedError
 from celery.utils.log import worker_logger
+lazy from celery.concurrency.base import BasePool
+lazy from celery.worker.consumer import Consumer
 
 from blixard.celery.native.registry import WORKERS
 from blixard.errors import Unavailable
-
-if TYPE_CHECKING:
-    from celery.concurrency.base import BasePool
-    from celery.worker.consumer import Consumer
 
 MAX_ERROR_LENGTH = 1000
 

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from celery.worker import state
+lazy from celery.worker import WorkController
+lazy from celery.worker.request import Request
+lazy from kombu.transport.virtual import Channel
 
-if TYPE_CHECKING:
-    from celery.worker import WorkController
-    from celery.worker.request import Request
-    from kombu.transport.virtual import Channel
-
-    from blixard.celery.broker import Broker
-    from blixard.celery.messages import Envelope
-    from blixard.celery.native.delivery import Delivery
-    from blixard.celery.native.topics import Publisher
-    from blixard.client.blocking import Client
-    from blixard.errors import BlixardError
-    from blixard.execution.backends.masking import Masker
+lazy from blixard.celery.broker import Broker
+lazy from blixard.celery.messages import Envelope
+lazy from blixard.celery.native.delivery import Delivery
+lazy from blixard.celery.native.topics import Publisher
+lazy from blixard.client.blocking import Client
+lazy from blixard.errors import BlixardError
+lazy from blixard.execution.backends.masking import Masker
 
 
 class Worker(Protocol):

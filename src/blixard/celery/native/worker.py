@@ -61,6 +61,8 @@ from blixard.execution.worker.gateways.http_gateway import HttpGateway
 from blixard.protocol.transport.connections import make_ssl_context
 from blixard.system.forks import enable_fork_delays
 from blixard.system.greenlets import uses_gevent
+lazy from blixard.celery.outbox import TaskOutbox, check_database
+lazy from blixard.sdk.app import App
 
 ACKNOWLEDGED = make_completed("acknowledged")
 CLOSE_SECONDS = 10.0
@@ -131,8 +133,6 @@ class NativeWorker:
         check_settings(app, self.broker)
         check_may_run_apps(Isolation(AppConfig.load_with_layers({}).settings.sandbox.minimum_isolation))
         if self.broker.outbox:
-            from blixard.celery.outbox import check_database  # Imported lazily: it needs Django.
-
             check_database(self.broker.outbox)
 
     @property
@@ -219,9 +219,6 @@ class NativeWorker:
         self._log_pipe.listen()
         try:
             if self.broker.outbox:
-                from blixard.celery.outbox import TaskOutbox  # Imported lazily: it needs Django.
-                from blixard.sdk.app import App
-
                 await TaskOutbox(App(self.broker.app, client=self.client), self.broker.outbox).relay()
             await asyncio.Event().wait()
         finally:

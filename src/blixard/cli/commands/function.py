@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from blixard.cli.output import format_time, note, print_list, print_result
 from blixard.cli.parsing.completion import complete_job_names, complete_paused_functions
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples
+lazy from blixard.protocol.limits import PausedFunction
 
 app = CommandGroup()
-if TYPE_CHECKING:
-    from blixard.protocol.limits import PausedFunction
 
 group = CommandGroup(no_args_is_help=True, help="Pause and resume the jobs of one function.")
 app.add_group(group, "function")

@@ -14,6 +14,15 @@ from blixard.cli.parsing.grammar import CommandGroup, Context, Shape, examples, 
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
 from blixard.domain.payload import FunctionPayload
 from blixard.errors import InvalidRequest
+lazy from blixard.cli.parsing.quantities import parse_seconds, parse_share
+lazy from blixard.cli.run.submission import make_spec
+lazy from blixard.client.blocking import Client
+lazy from blixard.config.private_paths import find_private_paths
+lazy from blixard.protocol.boxes import check_supported
+lazy from blixard.server.mcp.limits import AgentLimits
+lazy from blixard.server.mcp.server import McpServer
+lazy from blixard.server.mcp.sharing import check_intended, real_path
+lazy from blixard.server.mcp.tools import Toolset
 
 app = CommandGroup()
 ALLOWED = {
@@ -57,16 +66,6 @@ def mcp(
     idle: Annotated[str, option(metavar="TIME", help="Pause a sandbox after this much idle time.")] = "10m",
     no_jobs: Annotated[bool, option("--no-jobs", help="Do not allow the agent to submit jobs.")] = False,
 ) -> int:
-    from blixard.cli.parsing.quantities import parse_seconds, parse_share
-    from blixard.cli.run.submission import make_spec
-    from blixard.client.blocking import Client
-    from blixard.config.private_paths import find_private_paths
-    from blixard.protocol.boxes import check_supported
-    from blixard.server.mcp.limits import AgentLimits
-    from blixard.server.mcp.server import McpServer
-    from blixard.server.mcp.sharing import check_intended, real_path
-    from blixard.server.mcp.tools import Toolset
-
     check_supported(options.isolation)
     check_intended("--share-dir", shared or [])
     check_intended("--allow-read", options.allow_read)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -27,9 +27,10 @@ from blixard.domain.payload import Runtime
 from blixard.domain.spec import MAX_OUTPUT_BYTES, JobSpec
 from blixard.errors import IdTaken, StorePaused
 from blixard.protocol.jobs import SubmitReply, SubmitRequest
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
+lazy from blixard.cli.local_vms import ensure_image
+lazy from blixard.cli.run.missing_files import explain_missing
+lazy from blixard.cli.views.job_view import describe_next_step
+lazy from blixard.client.async_client import AsyncClient
 
 app = CommandGroup()
 Words = Annotated[
@@ -87,7 +88,6 @@ def _ensure_image(invocation: Invocation, prepared: PreparedSubmission) -> bool:
     needs = prepared.spec.requirements
     if not needs.in_vm:
         return True
-    from blixard.cli.local_vms import ensure_image
 
     return ensure_image(invocation, needs)
 
@@ -131,8 +131,6 @@ def run(
     )
 
     def explain(output: str, hint: str | None) -> str | None:
-        from blixard.cli.run.missing_files import explain_missing  # Imported lazily: most jobs succeed.
-
         return explain_missing(prepared, output, hint)
 
     async def run_with_client(client: AsyncClient) -> int:
@@ -197,8 +195,6 @@ def submit(
         if not invocation.quiet and prepared.model.after and is_new:
             note(f"the job is waiting for its dependencies; run `blixard why {submitted}` to list them")
         elif not invocation.quiet:
-            from blixard.cli.views.job_view import describe_next_step  # Imported lazily: `run` does not need it.
-
             note(await describe_next_step(client, invocation, submitted))
         return 0
 

@@ -9,6 +9,10 @@ import sys
 from collections.abc import Iterator
 from typing import Annotated
 
+lazy from rich.console import Console
+lazy from rich.live import Live
+lazy from rich.text import Text
+
 from blixard.cli.interrupts import catch_signals
 from blixard.cli.output import print_json, print_line, rich_text
 from blixard.cli.parsing.grammar import CommandGroup, Context, examples, option
@@ -16,6 +20,7 @@ from blixard.cli.parsing.quantities import parse_seconds
 from blixard.cli.views.overview import Line, fetch_overview, render_overview
 from blixard.client.async_client import AsyncClient
 from blixard.errors import InvalidRequest, ServerUnreachable, Unavailable
+lazy from blixard.cli.console import handle_signals, read_input, unbuffered_keys
 
 app = CommandGroup()
 PLAIN_WIDTH, PLAIN_HEIGHT = 1_000, 60
@@ -53,10 +58,6 @@ def top(
 
 async def _watch(client: AsyncClient, interval: float) -> None:
     """Redraw until the user quits, retrying while the server is unreachable."""
-    from rich.console import Console
-    from rich.live import Live
-    from rich.text import Text
-
     console = Console(highlight=False, no_color=bool(os.environ.get("NO_COLOR")) or None)
     overview = await fetch_overview(client)
     alert: list[Line] = []
@@ -91,8 +92,6 @@ async def _watch(client: AsyncClient, interval: float) -> None:
 @contextlib.contextmanager
 def _read_keystrokes() -> Iterator[tuple[asyncio.Event, asyncio.Event]]:
     """Read keystrokes without echo, and yield two events: one set by `q` and one by a window resize."""
-    from blixard.cli.console import handle_signals, read_input, unbuffered_keys
-
     terminal, ended, resized = sys.stdin.fileno(), asyncio.Event(), asyncio.Event()
 
     async def read() -> None:

@@ -7,6 +7,7 @@ import importlib
 import sys
 
 from blixard.cli.parsing.grammar import CommandGroup, command_name
+lazy from blixard.system.platforms import require_linux, require_unix
 
 _RUN, _INSPECT, _SERVE = "Run jobs", "Inspect and change jobs", "Servers and workers"
 _MONITOR, _ACCESS, _MAINTAIN = "Monitoring and diagnostics", "Users and access", "Maintenance"
@@ -105,8 +106,6 @@ def load_group(name: str) -> CommandGroup:
 
 def _guard_commands(group: CommandGroup, parents: tuple[str, ...]) -> None:
     """Make the commands that need another platform say so. Their help still works."""
-    from blixard.system.platforms import require_linux, require_unix
-
     for name, inner in group.groups.items():
         _guard_commands(inner, (*parents, name))
     for command in group.commands:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import difflib
 
 import click
 from click.core import ParameterSource
+lazy from click.shell_completion import CompletionItem
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.parsing.aliases import get_aliases
@@ -17,9 +19,7 @@ from blixard.cli.parsing.grammar import ARGUMENTS, ATTACHED, TAIL, Command, Comm
 from blixard.cli.parsing.script_flags import check_script_flags
 from blixard.cli.streams import write_error
 from blixard.errors import InvalidRequest
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
+lazy from blixard.cli.empty_values import note_deletion_target
 
 IN_SHORT_HELP = {
     *("--help", "--cron", "--every", "--resume", "--files", "--jobs", "--input", "--env", "--secret", "--here"),
@@ -44,8 +44,6 @@ class PlainCommand(click.Command):
                     formatter.write_dl(rows)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        from click.shell_completion import CompletionItem
-
         found = super().shell_complete(ctx, incomplete)
         if any(ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE for name in ctx.params):
             return found  # An alias must directly follow the command's name.
@@ -164,8 +162,6 @@ class DeclaredGroup(BaseGroup):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         names = self.list_commands(ctx)
         if args[0] not in names and not args[0].startswith("-") and not ctx.resilient_parsing:
-            import difflib
-
             close = ", ".join(repr(name) for name in difflib.get_close_matches(args[0], names))
             suggestion = f" Did you mean {close}?" if close else ""
             ctx.fail(f"no such command {args[0]!r}.{suggestion}")
@@ -229,8 +225,6 @@ def bind_function(function: Callable[..., object]) -> dict[str, Any]:  # Click's
         if ctx.invoked_subcommand is not None:
             return function(**values)
         if ctx.command.name in DELETING_COMMANDS:
-            from blixard.cli.empty_values import note_deletion_target
-
             note_deletion_target(ctx.obj)
         return functools.partial(function, **values)  # for run_command
 

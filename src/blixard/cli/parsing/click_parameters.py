@@ -9,15 +9,14 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from blixard.cli.parsing.grammar import Completer, Parameter
 from blixard.system.local_paths import parse_local_path
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
+lazy from blixard.cli.empty_values import refuse_empty_path
 
 
 class Option(click.Option):
@@ -87,8 +86,6 @@ class LocalPath(click.Path):
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Path:
         if value == "" and param is not None and ctx is not None and not ctx.resilient_parsing:
-            from blixard.cli.empty_values import refuse_empty_path
-
             refuse_empty_path("", param.opts[0] if isinstance(param, Option) else param.human_readable_name)
         super().convert(value, param, ctx)
         path = parse_local_path(value)
@@ -167,6 +164,4 @@ def _describe(declared: Parameter, default: object) -> str:
 
 
 def _complete(completer: Completer, ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    from click.shell_completion import CompletionItem
-
     return [CompletionItem(word, help=description) for word, description in completer(ctx, incomplete)]

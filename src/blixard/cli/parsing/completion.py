@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.parsing.catalogue import GLOBAL_OPTIONS
 from blixard.cli.parsing.grammar import Completer, CompletionContext, Suggestions
 from blixard.domain.rules.limits import MAX_LIST_JOBS
 from blixard.errors import BlixardError
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
+lazy from blixard.cli.local_vms import find_vms, vm_directory
+lazy from blixard.client.async_client import AsyncClient
+lazy from blixard.protocol.boxes import SandboxState
 
 MAX_SUGGESTIONS = 50
 TIMEOUT_SECONDS = 2.0
@@ -105,8 +104,6 @@ async def complete_webhooks(client: AsyncClient) -> Suggestions:
 @_client_completer
 async def complete_sandboxes(client: AsyncClient) -> Suggestions:
     """Suggest the sandboxes that have not ended, with their state."""
-    from blixard.protocol.boxes import SandboxState  # Imported lazily: nothing else here needs it.
-
     live = [view for view in await client.sandboxes.list() if view.state is not SandboxState.ENDED]
     return [(view.name or view.id, str(view.state)) for view in live]
 
@@ -114,8 +111,6 @@ async def complete_sandboxes(client: AsyncClient) -> Suggestions:
 @_completer
 async def complete_vm_ids(invocation: Invocation) -> Suggestions:
     """Suggest the VMs running on this host, with their jobs."""
-    from blixard.cli.local_vms import find_vms, vm_directory
-
     found = [item.vm for item in await find_vms(vm_directory(invocation))]
     return [(vm.id, f"{vm.state} {vm.job_id}".strip()) for vm in found]
 

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import click
+lazy import shellingham  # type: ignore[import-untyped]  # no type stubs
 
 from blixard.cli.output import print_line
 
@@ -83,8 +84,6 @@ def install_completion() -> None:
 
 
 def _detect_shell() -> str:
-    import shellingham  # type: ignore[import-untyped]  # no type stubs
-
     try:
         shell: str = shellingham.detect_shell()[0]
     except shellingham.ShellDetectionFailure:

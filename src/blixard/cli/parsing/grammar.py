@@ -6,12 +6,11 @@ import enum
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar, get_type_hints
+from typing import Annotated, Any, Protocol, TypeVar, get_type_hints
 
 import msgspec
 
-if TYPE_CHECKING:
-    from blixard.cli.invocation import Invocation
+lazy from blixard.cli.invocation import Invocation
 
 TAIL = "blixard.tail"
 """Key in ``Context.meta`` for the arguments after ``--``, if present."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from blixard.cli.output import note
 from blixard.cli.parsing.completion import complete_job_ids, complete_maps, complete_schedules
@@ -14,9 +14,7 @@ from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.limits import MAX_LIST_JOBS
 from blixard.errors import BatchNotFound, BlixardError, InvalidRequest, JobNotFound
 from blixard.protocol.jobs import JobFilter
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
+lazy from blixard.client.async_client import AsyncClient
 
 LAST = "last"
 Id = Annotated[

@@ -10,6 +10,7 @@ import click
 
 from blixard.cli.parsing.grammar import ARGUMENTS, ATTACHED
 from blixard.errors import InvalidRequest
+lazy from blixard.cli.run.target import is_script
 
 
 def check_script_flags(ctx: click.Context, args: list[str]) -> None:
@@ -27,7 +28,6 @@ def check_script_flags(ctx: click.Context, args: list[str]) -> None:
     place = places[positional.index("TARGET")]
     before, (script,), after = _join(groups[:place]), groups[place], groups[place + 1 :]
     ours = [group for group in after if group[0].partition("=")[0] in options]
-    from blixard.cli.run.target import is_script  # Imported lazily: only commands with a target need it.
 
     if not ours or not is_script(script):
         return

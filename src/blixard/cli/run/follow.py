@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from blixard.protocol.jobs import LogEntry, LogPageView
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
+lazy from blixard.client.async_client import AsyncClient
 
 LOG_WAIT_SECONDS = 20.0
 """Long-poll timeout for more output."""

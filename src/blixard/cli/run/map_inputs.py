@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, TextIO
+lazy import sys
 
 import msgspec
 
@@ -232,8 +233,6 @@ def pipe_example(function: str, values: str = "VALUE …") -> str:
 def open_input_list(name: str, function: str) -> BinaryIO:
     """Open the list; ``-`` is standard input. Raises ``InvalidRequest``."""
     if name == "-":
-        import sys
-
         return sys.stdin.buffer
     path = Path(name)
     if path.is_dir():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,9 +23,8 @@ from blixard.domain.spec import JobSpec, replace_image
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.protocol.jobs import BatchView
-
-if TYPE_CHECKING:
-    from blixard.execution.bundling.archive import Bundle
+lazy from blixard.cli.run.images import find_former_map
+lazy from blixard.execution.bundling.archive import Bundle
 
 
 class MapMode(enum.Enum):
@@ -88,7 +87,6 @@ class OlderMaps(NamedTuple):
         """Return the maps of the releases that uploaded a project's files in another form."""
         if not (spec.image and spec.image.requirements):
             return []
-        from blixard.cli.run.images import find_former_map  # Imported lazily: most maps have no image.
 
         listed, file = list(inputs.iter_records()), Path(self.target.file)
         return list_former_maps(

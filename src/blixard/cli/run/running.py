@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from blixard.cli.error_report import INTERRUPTED, OURS, TIMED_OUT, show_error
 from blixard.cli.interrupts import Interrupt
@@ -33,9 +32,8 @@ from blixard.errors import (
     Unavailable,
 )
 from blixard.protocol.jobs import JobResult, LogEntry, ProgressView
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
+lazy from blixard.cli.views.job_view import describe_why, format_progress
+lazy from blixard.client.async_client import AsyncClient
 
 PROGRESS_SECONDS = 3.0
 """Polling interval for the job's progress."""
@@ -173,8 +171,6 @@ class RunningJob:
             if [reason.code for reason in view.reasons] not in (["not_waited_for"], ["worker_starts"]):
                 break  # Keep waiting only while the worker is still starting.
         if view.state in {JobState.PENDING, JobState.BLOCKED} and view.reasons:
-            from blixard.cli.views.job_view import describe_why  # Imported lazily: most jobs start at once.
-
             self._report(describe_why(view))
             self._report(f"to unblock it: {view.reasons[0].unblock}")
 
@@ -198,8 +194,6 @@ class RunningJob:
             if job.progress is None or job.progress == shown:
                 continue
             if not job.progress.note.startswith(BUILDING_IMAGE):
-                from blixard.cli.views.job_view import format_progress  # Imported lazily: few jobs report progress.
-
                 shown = job.progress
                 self._report(f"{self._job_id}: {format_progress(shown)}")
             elif shown is None or _build_step(shown) != _build_step(job.progress):

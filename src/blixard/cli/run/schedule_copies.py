@@ -19,6 +19,7 @@ from blixard.domain.schedule import ScheduleOrigin
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError
 from blixard.protocol.schedules import ScheduleView
+lazy from blixard.client.dependencies.code import guess_dependency_files
 
 MAX_CHECKED_SCHEDULES = 100
 """Maximum number of schedules whose files one command checks."""
@@ -84,8 +85,6 @@ def _read_payload(spec: JobSpec, origin: ScheduleOrigin) -> Payload:
     target = Target(kind=kind, file=origin.code or "", member=member)
     requirements = []
     if spec.image is not None and spec.image.requirements and not spec.image.requirements[0].endswith(".py"):
-        from blixard.client.dependencies.code import guess_dependency_files
-
         requirements = guess_dependency_files(spec.image.requirements, Path(target.file))
     options = CliJobOptions(include=list(origin.include), requirements=requirements)
     bundle = find_bundle(target, options)

@@ -8,15 +8,13 @@ import re
 import shlex
 from itertools import filterfalse
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from blixard.cli.output import note
 from blixard.cli.run.target import Target, TargetKind
 from blixard.domain.requirements import Isolation
 from blixard.domain.spec import JobSpec
-
-if TYPE_CHECKING:
-    from blixard.execution.bundling.archive import Bundle
+lazy from blixard.execution.bundling.archive import Bundle
+lazy from blixard.execution.bundling.listings import describe_unbundled_file, find_job_patterns, limit_depth
 
 _SEARCHES = re.compile(rb"\b(?:r?glob|iglob|listdir|scandir|iterdir|walk)\(")
 MAX_SOURCE_BYTES = 1 << 20
@@ -26,11 +24,8 @@ def warn_hidden_files(target: Target, spec: JobSpec, bundle: Bundle | None, inpu
     """Warn if the code searches for files that the job lacks, either next to the code or in the current directory."""
     if target.kind not in {TargetKind.SCRIPT, TargetKind.FUNCTION}:
         return
-    if bundle is not None and bundle.searching:
-        from blixard.execution.bundling.listings import describe_unbundled_file
-
-        if warning := describe_unbundled_file(bundle, spec):
-            note(warning)
+    if bundle is not None and bundle.searching and (warning := describe_unbundled_file(bundle, spec)):
+        note(warning)
     if spec.grants.here is not None or inputs:
         return
     own = Path(target.file).resolve()
@@ -57,7 +52,6 @@ def _find_hidden(file: Path, own: Path, spec: JobSpec) -> tuple[str, str] | None
     source = file.read_bytes()
     if not _SEARCHES.search(source) or len(source) > MAX_SOURCE_BYTES:
         return None
-    from blixard.execution.bundling.listings import find_job_patterns, limit_depth
 
     patterns = find_job_patterns(file, spec, file)
     for pattern in sorted(filterfalse(os.path.isabs, patterns), key=lambda pattern: pattern.endswith("*")):

@@ -10,7 +10,6 @@ import stat
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from blixard.cli.console import is_ready, wait_for_input
 from blixard.cli.output import note
@@ -20,6 +19,7 @@ from blixard.domain.rules.limits import MAX_STDIN_BYTES, MIB
 from blixard.errors import BlixardError, InvalidRequest
 from blixard.protocol.jobs import InputPart
 from blixard.system.platforms import IS_LINUX, IS_WINDOWS, read_at
+lazy from blixard.client.async_client import AsyncClient
 
 if not IS_WINDOWS:
     import fcntl
@@ -27,8 +27,6 @@ if not IS_WINDOWS:
 
     from blixard.system.descriptors import resize_pipe
 
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
 
 PART_BYTES = 1 * MIB
 BACKPRESSURE_WAIT_SECONDS = 20.0

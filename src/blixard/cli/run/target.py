@@ -15,6 +15,7 @@ import msgspec
 from blixard.client.submission import path_in_job
 from blixard.domain.values.json_depth import check_depth
 from blixard.errors import InvalidRequest
+lazy from blixard.execution.bundling.archive import check_sizes
 
 _MEMBER = re.compile(r"(?P<file>.+\.(?:py|wasm)):(?P<name>[^:/]*)")
 
@@ -133,8 +134,6 @@ def parse_target(words: Sequence[str], tail: Sequence[str] | None) -> Target:
 def _check_size(file: str) -> None:
     """Raise ``LimitExceeded`` if Python source is too large for a bundle. Several checks read it before the bundler."""
     if file.endswith(".py") and os.path.isfile(file):  # noqa: PTH113 -- Path.is_file fails on long names
-        from blixard.execution.bundling.archive import check_sizes  # Imported lazily: commands need no bundle.
-
         check_sizes({file: Path(file).stat().st_size})
 
 

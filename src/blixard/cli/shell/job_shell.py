@@ -20,7 +20,6 @@ import tempfile
 import termios
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -49,9 +48,7 @@ from blixard.infrastructure import ProductionInfrastructureFactory
 from blixard.protocol.bulk import Recipe
 from blixard.protocol.transport.file_bodies import open_file
 from blixard.protocol.transport.transfers import transfer_all
-
-if TYPE_CHECKING:
-    from blixard.config.settings import Settings
+lazy from blixard.config.settings import Settings
 
 READ_BYTES = 32 * 1024
 CONNECT_SECONDS = 60.0

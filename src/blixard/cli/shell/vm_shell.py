@@ -8,7 +8,6 @@ it exits.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from blixard.cli.local_vms import find_vm
 from blixard.cli.output import note
@@ -17,10 +16,8 @@ from blixard.cli.streams import write_error
 from blixard.domain.outcome import Outcome
 from blixard.execution.backends.contract import Execution, StopReason
 from blixard.execution.worker.microvm import OwnedVmBackend
-
-if TYPE_CHECKING:
-    from blixard.domain.job_io.job_call import JobCall
-    from blixard.execution.backends.contract import OutputStream
+lazy from blixard.domain.job_io.job_call import JobCall
+lazy from blixard.execution.backends.contract import OutputStream
 
 FAILED = 125
 WAITING = ("sleep", "infinity")

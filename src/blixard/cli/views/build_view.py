@@ -7,6 +7,10 @@ import os
 import sys
 from collections.abc import Iterator
 
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
+lazy from rich.progress import Progress as ProgressBar
+
 from blixard.cli.output import note, rich_text
 from blixard.execution.vm.image.builder import BuildStep, Progress
 
@@ -29,12 +33,11 @@ def _print_step(step: BuildStep) -> None:
 
 @contextlib.contextmanager
 def _progress_bar() -> Iterator[Progress]:
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
-
     console = Console(stderr=True, highlight=False, no_color=bool(os.environ.get("NO_COLOR")) or None)
     columns = (BarColumn(), TaskProgressColumn(), TimeElapsedColumn(), TextColumn("{task.description}"))
-    with Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False) as progress:
+    with ProgressBar(
+        *columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False
+    ) as progress:
         task = progress.add_task("", total=1.0, visible=False)
 
         def show(step: BuildStep) -> None:

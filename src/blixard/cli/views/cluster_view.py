@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from typing import TYPE_CHECKING
 
 from blixard.cli.output import note, print_line, print_table, print_text, truncate_end
 from blixard.domain.state_machine import STAGES, JobState, StateWord, count_jobs
@@ -12,9 +11,7 @@ from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import Forbidden
 from blixard.protocol.cluster import ClusterView, NodeView
 from blixard.protocol.jobs import StatsView
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
+lazy from blixard.client.async_client import AsyncClient
 
 MAX_QUEUE_NAME = 20
 """Maximum length of a queue name on a terminal."""

@@ -6,7 +6,6 @@ import datetime as dt
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import format_time, print_table, wrap_text
@@ -36,10 +35,9 @@ from blixard.protocol.jobs import (
     WhyView,
 )
 from blixard.protocol.jobs.recent_history import RecentHistory, collapse_history, select_recent
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
-    from blixard.protocol.tree import JobTree
+lazy from blixard.cli.views.tree_view import describe_tree
+lazy from blixard.client.async_client import AsyncClient
+lazy from blixard.protocol.tree import JobTree
 
 _REQUIRED_OUTCOMES = {On.COMPLETED: "must complete", On.FAILED: "must fail", On.ENDED: "must finish"}
 _PAST = {JobState.COMPLETED: "has completed", JobState.FAILED: "has failed", JobState.CANCELLED: "was cancelled"}
@@ -173,8 +171,6 @@ def describe_job(
     job: JobDetail, events: Sequence[EventView], tree: JobTree, published: Sequence[str], *, show_all: bool
 ) -> str:
     """Return the output of `blixard job ID`. Long lists are collapsed unless ``show_all`` is true."""
-    from blixard.cli.views.tree_view import describe_tree  # lazy, since `blixard run` imports this module
-
     lines = format_fields(_iter_fields(job, tree.parent)) + describe_tree(tree)
     if job.error is not None:
         details = (job.error.traceback or describe_error(job.error)).rstrip()

@@ -7,17 +7,17 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import Protocol, Self
 
 import msgspec
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
+lazy from rich.table import Column
 
 from blixard.cli.output import note, print_line, rich_text
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import format_duration, plural
-
-if TYPE_CHECKING:
-    from rich.progress import Progress
 
 MIN_STARTUP_SECONDS = 5.0
 """Total startup time below which suggesting ``--warm`` is not worthwhile."""
@@ -172,10 +172,6 @@ class BarDisplay:
 
 
 def _make_bar() -> Progress:
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
-    from rich.table import Column
-
     console = Console(stderr=True, highlight=False, no_color=bool(os.environ.get("NO_COLOR")) or None)
     columns = [
         BarColumn(bar_width=None, table_column=Column(ratio=1, min_width=8)),

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from blixard.domain.text.spec_text import truncate_json
 from blixard.errors import NotSupportedHere
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
+lazy from blixard.client.async_client import AsyncClient
 
 SHOWN_CHARACTERS = 200
 

@@ -53,6 +53,9 @@ from blixard.protocol.cluster import CreateJoinTokenReply, CreateJoinTokenReques
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
 from blixard.system.filesystem import check_local, make_private_directory, write_private
+lazy from blixard.core.storage.hiqlite.bootstrap import bootstrap_from
+lazy from blixard.core.storage.hiqlite.database import HiqliteDatabase
+lazy from blixard.system.filesystem import sync_tree
 
 MAX_NAME_LENGTH = 63
 FIRST_TOKEN_USES = 2
@@ -114,8 +117,6 @@ async def create_first_node(plan: BootstrapPlan, clock: Clock) -> BootstrapResul
         settings = _shorten_timeouts(store_settings(identity, plan.data_dir))
         settings = msgspec.structs.replace(settings, may_found=True)
         if plan.source is not None:
-            from blixard.core.storage.hiqlite.bootstrap import bootstrap_from
-
             await asyncio.to_thread(_copy_files, plan.source, plan.data_dir)
             await bootstrap_from(plan.source / STANDALONE_DATABASE, settings)
         join_token, admin_token = await _store_initial_records(plan, identity, settings, key_digest(request), clock)
@@ -234,7 +235,6 @@ def _copy_files(source: Path, data_dir: Path) -> None:
     """Copy blobs and logs, and sync them to disk."""
     if source == data_dir:
         return
-    from blixard.system.filesystem import sync_tree
 
     for name in COPIED_DIRECTORIES:
         if (source / name).is_dir():
@@ -251,8 +251,6 @@ async def _store_initial_records(
     plan: BootstrapPlan, identity: ClusterIdentity, settings: NodeSettings, key: str, clock: Clock
 ) -> tuple[CreateJoinTokenReply, str | None]:
     """Store the first node's record and the initial tokens."""
-    from blixard.core.storage.hiqlite.database import HiqliteDatabase
-
     database = HiqliteDatabase(settings)
     try:
         await database.open()

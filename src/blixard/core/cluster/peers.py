@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
+lazy from blixard_hiqlite import Status
 
 from blixard.core.cluster.identity import ClusterIdentity
 from blixard.core.cluster.status import NodeReport
@@ -26,9 +27,6 @@ from blixard.protocol.transport.connections import NotTrusted, make_ssl_context
 from blixard.protocol.transport.node_transport import NodeTransport
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, HttpReply, ShortHttpClient
-
-if TYPE_CHECKING:
-    from blixard_hiqlite import Status
 
 REQUEST_TIMEOUT = 2.0
 """Timeout after which a node is considered unreachable."""

@@ -9,9 +9,9 @@ import hmac
 import time
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from blixard_hiqlite import Status
 
 from blixard import __version__
 from blixard.core.cluster.addresses import all_loopback, certificate_hosts, check_node
@@ -57,9 +57,6 @@ from blixard.errors import (
 )
 from blixard.protocol import routes
 from blixard.protocol.troubles import Trouble
-
-if TYPE_CHECKING:
-    from blixard_hiqlite import Status
 
 MAX_LEARNER_LAG = 200
 """Log entries that a learner may lack when it gets its vote."""

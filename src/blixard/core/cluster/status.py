@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from blixard_hiqlite import Status
 
 from blixard.core.services.guards.clock_skew import MAX_CLOCK_DIFFERENCE_SECONDS
 from blixard.core.storage.repositories.cluster import StoredNode
 from blixard.protocol.cluster import ClusterView, NodeState, NodeView
 from blixard.protocol.troubles import NO_MAJORITY, NODE_DIVERGED, NODE_LAGS, NODE_UNREACHABLE, Trouble
-
-if TYPE_CHECKING:
-    from blixard_hiqlite import Status
 
 LAG_WARNING_THRESHOLD = 10_000
 """Replication lag, in log entries, above which a node is reported as catching up."""

@@ -8,6 +8,7 @@ from typing import NoReturn
 from blixard.core.cluster.identity import STORE_NAME, ClusterIdentity, load_identity
 from blixard.core.services.guards.store_id import DATABASE, find_standalone_id
 from blixard.errors import ConfigError, StoreUnavailable
+lazy from blixard.core.storage.hiqlite.history import check_not_diverged
 
 
 def find_store_id(data_dir: Path) -> str | None:
@@ -22,8 +23,6 @@ def has_store(data_dir: Path) -> bool:
 
 def refuse_stopped_node(identity: ClusterIdentity, data_dir: Path) -> NoReturn:
     """Raise ``StoreUnavailable`` with the reason why a node, whose store only its server may open, does not serve."""
-    from blixard.core.storage.hiqlite.history import check_not_diverged
-
     check_not_diverged(data_dir / STORE_NAME)
     raise StoreUnavailable(
         f"{data_dir} belongs to node {identity.node_id} of the cluster {identity.cluster_name!r}, whose server is not "

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX
@@ -18,11 +18,9 @@ from blixard.domain.rules.namespaces import SharedGrants, is_default
 from blixard.domain.spec import JobSpec, get_effective_grants
 from blixard.errors import Forbidden
 from blixard.protocol.route import NoQuery
-
-if TYPE_CHECKING:
-    from blixard.core.operations.operation import Call
-    from blixard.core.services.control_plane import ControlPlane
-    from blixard.protocol.boxes import SandboxView
+lazy from blixard.core.operations.operation import Call
+lazy from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.protocol.boxes import SANDBOX, SandboxView
 
 _NOTHING_LISTED = SharedGrants()
 
@@ -77,8 +75,6 @@ class HostAccess:
         return "" if listed is None else listed.find_denied_host_access(isolation, grants)
 
     async def _find_sandbox(self, sandbox: str) -> SandboxView | None:
-        from blixard.protocol.boxes import SANDBOX  # Imported lazily, because most programs use no sandboxes.
-
         sandboxes = self._plane.sandboxes
         if sandbox.startswith(SANDBOX_ID_PREFIX):  # This lookup does not involve the sandbox's worker.
             namespace, view = await sandboxes.find_by_id(sandbox) or (None, None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import msgspec
 
@@ -13,9 +13,7 @@ from blixard.domain.rules.limits import MAX_WAIT_SECONDS
 from blixard.domain.spec import check_queue
 from blixard.errors import InvalidRequest
 from blixard.protocol.route import Pollable, Route, Scope
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
 
 Q = TypeVar("Q")
 R = TypeVar("R")

@@ -6,7 +6,7 @@ import shutil
 import stat
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from blixard import __version__
 from blixard.core.services.guards.clock_skew import ClockComparison
@@ -26,9 +26,7 @@ from blixard.protocol.cluster import (
     Readmission,
 )
 from blixard.protocol.troubles import Trouble
-
-if TYPE_CHECKING:
-    from blixard.core.storage.hiqlite.history import History
+lazy from blixard.core.storage.hiqlite.history import History
 
 MIN_FREE_BYTES = 1 << 30
 """Free disk space below which a warning is shown, because a full disk rejects new jobs."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -36,11 +36,9 @@ from blixard.core.storage.repositories.all import STATEMENTS, Repositories
 from blixard.core.storage.sealing import KeySource
 from blixard.domain.clock import Clock
 from blixard.domain.requirements import Isolation
-
-if TYPE_CHECKING:
-    from blixard.core.services.dispatch.shared_hosts import SharedHostPolicy
-    from blixard.core.services.jobs.blob_access import BlobAccess
-    from blixard.core.services.replication import Replication
+lazy from blixard.core.services.dispatch.shared_hosts import SharedHostPolicy
+lazy from blixard.core.services.jobs.blob_access import BlobAccess
+lazy from blixard.core.services.replication import Replication
 
 
 class ControlPlaneConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,8 +111,6 @@ class Core(msgspec.Struct, frozen=True):
 
     @property
     def blob_access(self) -> BlobAccess:
-        from blixard.core.services.jobs.blob_access import BlobAccess
-
         return BlobAccess(self.repositories, self.blobs, self.clock)
 
     @property
@@ -127,8 +123,6 @@ class Core(msgspec.Struct, frozen=True):
 
 
 def _make_shared_hosts(repositories: Repositories) -> SharedHostPolicy:
-    from blixard.core.services.dispatch.shared_hosts import SharedHostPolicy
-
     return SharedHostPolicy(repositories)
 
 

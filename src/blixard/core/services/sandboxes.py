@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
+lazy import asyncio
+lazy import socket
+lazy from collections.abc import Awaitable, Callable, Mapping
+lazy from contextlib import AbstractAsyncContextManager
 
 from blixard.errors import NotSupportedHere
+lazy from blixard.protocol.boxes import SandboxView
+lazy from blixard.protocol.ports import PortLink
+lazy from blixard.protocol.route import Route
 
-if TYPE_CHECKING:
-    import asyncio
-    import socket
-    from collections.abc import Awaitable, Callable, Mapping
-    from contextlib import AbstractAsyncContextManager
-
-    from blixard.protocol.boxes import SandboxView
-    from blixard.protocol.ports import PortLink
-    from blixard.protocol.route import Route
-
-    LinkHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+type LinkHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 R = TypeVar("R")
 

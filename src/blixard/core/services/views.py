@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime as dt
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -27,13 +26,10 @@ from blixard.protocol.jobs import (
 )
 from blixard.protocol.tokens import TokenView
 from blixard.protocol.workers import WorkerView
-
-if TYPE_CHECKING:
-    # Imported only for type checking, to keep CLI startup fast.
-    from blixard.core.storage.repositories.dependencies import ParentJob
-    from blixard.core.storage.repositories.jobs import StoredEvent
-    from blixard.core.storage.repositories.steps import StoredStep
-    from blixard.core.storage.repositories.teams.tokens import StoredToken
+lazy from blixard.core.storage.repositories.dependencies import ParentJob
+lazy from blixard.core.storage.repositories.jobs import StoredEvent
+lazy from blixard.core.storage.repositories.steps import StoredStep
+lazy from blixard.core.storage.repositories.teams.tokens import StoredToken
 
 MASK = "********"
 MAX_CALL_BYTES = 4096

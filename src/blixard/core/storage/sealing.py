@@ -17,6 +17,9 @@ import threading
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
 from blixard.errors import ConfigError
 from blixard.system.filesystem import is_exposed, make_private_directory, remove_group_access, write_private
 from blixard.system.storage import sync_file
@@ -46,10 +49,6 @@ class KeyRing:
 
     def seal(self, value: bytes, purpose: str) -> str:
         """Encrypt a value with a random nonce. ``purpose`` identifies the value, as in ``secret:default:API_KEY``."""
-        from cryptography.hazmat.primitives.ciphers.aead import (
-            AESGCM,
-        )  # imported lazily to save 30 ms
-
         nonce = os.urandom(NONCE_BYTES)
         sealed = nonce + AESGCM(self._keys[self.current]).encrypt(nonce, value, purpose.encode())
         return f"{self.current}.{base64.b64encode(sealed).decode()}"
@@ -65,9 +64,6 @@ class KeyRing:
 
     def open(self, sealed: str, purpose: str) -> bytes:
         """Decrypt a value. Raises ``ConfigError`` if the key or purpose does not match, or the value was altered."""
-        from cryptography.exceptions import InvalidTag
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
         name, _, text = sealed.partition(".")
         key = self._keys.get(name)
         if key is None:

@@ -33,15 +33,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from importlib.resources.abc import Traversable
 
 import msgspec
 
 from blixard.core.storage.database import Database, Statement
 from blixard.errors import InternalError
-
-if TYPE_CHECKING:
-    from importlib.resources.abc import Traversable
 
 _NAME, _LIST = "-- name:", "-- list:"
 _VALID_NAME = re.compile(r"[a-z][a-z0-9_]*")

@@ -26,6 +26,8 @@ from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import LAYERS, ImageDirectory
 from blixard.execution.images.unpack import BaseFindings
 from blixard.execution.images.vm_disks import open_system
+lazy from blixard.execution.images.registry import pull
+lazy from blixard.execution.images.registry_session import MissingFromRegistry
 
 _SOURCE, _ROOT = f"{GENERATED}/source", f"{GENERATED}/root"
 _CONFIG = f"{GENERATED}/defaults"
@@ -135,9 +137,6 @@ def _find_known_digest(namespace: Path, source: RegistryImage) -> str | None:
 
 
 async def _pull(build: Build, source: RegistryImage, known_digest: str | None, layout: Path) -> str:
-    from blixard.execution.images.registry import pull  # Imported lazily: aiohttp is slow to import.
-    from blixard.execution.images.registry_session import MissingFromRegistry
-
     build.report("pulling the base")
     username, password = find_credentials(build.secrets, "REGISTRY")
     login = None if username is None and password is None else (username or "", password or "")

@@ -11,7 +11,6 @@ import re
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 from packaging.version import Version
@@ -44,9 +43,8 @@ from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import FILES, ROOT, UV, BuiltImage, ImageDirectory, measure_tree, sanitize_tree
 from blixard.execution.images.vm_disks import add_disks, open_system, replace_with_disks
 from blixard.execution.images.worker_indexes import describe_worker_indexes
-
-if TYPE_CHECKING:
-    from blixard.execution.images.packages import PackageInstaller
+lazy from blixard.execution.images.base import prepare_base
+lazy from blixard.execution.images.packages import PackageInstaller
 
 BUILDER_VERSION = 1
 """Part of every key. Increase it when images built by an earlier version no longer work."""
@@ -229,8 +227,6 @@ async def _assemble_base(
     build: Build, built: BuiltImage, lines: list[RequirementLine], *, resolves: bool
 ) -> tuple[BuiltImage, str | None]:
     """Prepare the base, and install the packages into its own Python."""
-    from blixard.execution.images.base import prepare_base  # Imported lazily: a built image does not need it.
-
     base = await prepare_base(build, resolves=resolves)
     built = msgspec.structs.replace(
         built, base=base.reference, executable=base.python or "", environment=base.environment
@@ -262,8 +258,6 @@ def get_base_stamp(reference: str) -> str:
 
 
 def _create_installer(build: Build, python: str, system: MountedImage) -> PackageInstaller:
-    from blixard.execution.images.packages import PackageInstaller  # Imported lazily: a built image does not need it.
-
     return PackageInstaller(build, python, system)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -12,9 +11,9 @@ from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.errors import ImageBuildFailed, ImageUnavailable, MachineLost, VmUnavailable
 from blixard.execution.backends.contract import BackendSettings, Execution, ExecutionObserver
 from blixard.execution.vm.lease import VmLease, VmRequirements
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.manager import VmManager
+lazy from blixard.execution.vm.backend import MicroVmBackend
+lazy from blixard.execution.vm.backend.plan import GUEST_MEMORY_MB, vm_memory_mb
+lazy from blixard.execution.vm.manager import VmManager
 
 SYNC_SECONDS = 300.0
 
@@ -35,9 +34,6 @@ class BuildVm:
 
     async def execute(self, execution: Execution, observer: ExecutionObserver) -> Outcome:
         """Run a step. Raises ``ImageBuildFailed`` on a worker without VMs."""
-        from blixard.execution.vm.backend import MicroVmBackend  # Imported lazily: most builds need no VM.
-        from blixard.execution.vm.backend.plan import GUEST_MEMORY_MB, vm_memory_mb
-
         try:
             vms = await self._open_vms()
         except VmUnavailable as error:

@@ -9,7 +9,6 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -26,9 +25,7 @@ from blixard.execution.images.runtime import MIN_PYTHON, runtime_name
 from blixard.execution.images.steps import DISK_FULL, MAX_SHOWN_CHARACTERS, StepFailed
 from blixard.execution.images.store import ImageDirectory, mark_used
 from blixard.execution.vm.service import VmService
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.manager import VmManager
+lazy from blixard.execution.vm.manager import VmManager
 
 FAILURE_SECONDS = 60.0
 """How long a failed build answers for all jobs with its image."""

@@ -8,6 +8,7 @@ import platform
 import subprocess
 import sys
 from collections.abc import Iterable
+lazy import importlib.metadata
 
 import msgspec
 from packaging.requirements import Requirement
@@ -60,8 +61,6 @@ def is_worker_python(python: str) -> bool:
 
 def is_installed(image: Image) -> bool:
     """Return whether the worker's own Python has everything that the image asks for."""
-    import importlib.metadata  # Imported lazily: only script headers need it.
-
     if image.lock or image.base or (image.python and not is_worker_python(image.python)):
         return False
     importlib.metadata.MetadataPathFinder().invalidate_caches()
@@ -73,8 +72,6 @@ def is_installed(image: Image) -> bool:
 
 def contradicts_installed(requirements: Iterable[str]) -> bool:
     """Return whether one of the requirements names a source, or the worker's own Python has the wrong version of it."""
-    import importlib.metadata  # Imported lazily: only script headers need it.
-
     for text in requirements:
         with contextlib.suppress(ValueError, importlib.metadata.PackageNotFoundError):
             wanted = Requirement(text)
@@ -87,8 +84,6 @@ def contradicts_installed(requirements: Iterable[str]) -> bool:
 
 def _all_installed(requirements: Iterable[str], extra: str, seen: set[tuple[str, str]]) -> bool:
     """Check requirements, and those of the extras that they name. Other dependencies were checked by the installer."""
-    import importlib.metadata  # Imported lazily: only script headers need it.
-
     for requirement in map(Requirement, requirements):
         marker = requirement.marker
         if (marker and not marker.evaluate({"extra": extra})) or (extra and "extra" not in str(marker)):

@@ -13,7 +13,6 @@ import os
 import shutil
 import sysconfig
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 from packaging.version import Version
@@ -26,9 +25,7 @@ from blixard.execution.backends.sandbox.plan import IMAGE
 from blixard.execution.images.steps import Build
 from blixard.execution.images.store import BuiltImage, measure_tree, rename_durably, sanitize_tree
 from blixard.execution.images.vm_disks import pack_runtime
-
-if TYPE_CHECKING:
-    from blixard.execution.images.packages import PackageInstaller
+lazy from blixard.execution.images.packages import PackageInstaller
 
 MIN_PYTHON, MIN_MSGSPEC = "3.11", "0.19"
 MAX_RUNTIMES = 4

@@ -8,7 +8,7 @@ import mmap
 import secrets
 import struct
 import time
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -32,9 +32,7 @@ from blixard.execution.guest.protocol import (
     encode_frame,
 )
 from blixard.execution.vm.window import Window
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.hypervisor.contract import Machine
+lazy from blixard.execution.vm.hypervisor.contract import Machine
 
 READ_BYTES = 256 * 1024
 SEED_BYTES = 256

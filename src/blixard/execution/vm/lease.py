@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
 
 from blixard.domain.requirements import VmMode
 from blixard.errors import NotEnoughMemory
 from blixard.execution.backends.vm_disks import NO_DISKS, VmDisks
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.agent_link import AgentLink
+lazy from blixard.execution.vm.agent_link import AgentLink
 
 DEFAULT_IMAGE = "default"
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from pathlib import Path
 
 import msgspec
 
@@ -40,11 +41,7 @@ from blixard.execution.vm.policy import VmManagerConfig, select_shape
 from blixard.execution.vm.pool import Lease, VmPool, WarmUp
 from blixard.execution.vm.router import VmRouter
 from blixard.execution.vm.templates import Connect, ImageSource, TemplateCache
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from blixard.execution.vm.agent_link import AgentLink
+lazy from blixard.execution.vm.agent_link import AgentLink
 
 
 async def _connect(machine: Machine, seconds: float) -> AgentLink:

@@ -8,7 +8,7 @@ import logging
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -44,9 +44,7 @@ from blixard.execution.vm.messages import (
     VmAssigned,
 )
 from blixard.execution.vm.templates import Connect, Spawn, TemplateCache
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.agent_link import AgentLink
+lazy from blixard.execution.vm.agent_link import AgentLink
 
 RESEED_SECONDS = 20.0
 CLOCK_SECONDS = 5.0

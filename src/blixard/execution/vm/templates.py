@@ -8,7 +8,8 @@ import shutil
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+lazy from collections.abc import AsyncIterator
 
 import msgspec
 
@@ -19,11 +20,7 @@ from blixard.execution.vm.hypervisor.contract import Hypervisor, Machine, Machin
 from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.policy import VmShape
 from blixard.system.locks import FileLock
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from blixard.execution.vm.agent_link import AgentLink
+lazy from blixard.execution.vm.agent_link import AgentLink
 
 LOCK_POLL_INTERVAL = 0.2
 """Polling interval while another process is creating the same template."""

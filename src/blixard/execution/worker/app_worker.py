@@ -7,7 +7,6 @@ import contextlib
 import logging
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,9 +24,7 @@ from blixard.execution.worker.options import WorkerOptions
 from blixard.execution.worker.warning_log import WarningLog
 from blixard.execution.worker.worker import Worker
 from blixard.protocol.workers import RegisterReply
-
-if TYPE_CHECKING:
-    from blixard.config.settings import Settings
+lazy from blixard.config.settings import Settings
 
 RELOAD_SECONDS = 0.5
 _UNWATCHED = (".", "__pycache__", "node_modules", "site-packages")

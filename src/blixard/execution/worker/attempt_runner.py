@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -35,9 +35,7 @@ from blixard.execution.worker.held import AttemptPhase, HeldAttempt
 from blixard.execution.worker.local_files import LocalFiles
 from blixard.execution.worker.log_shipper import LogShipper
 from blixard.execution.worker.standard_input import open_input
-
-if TYPE_CHECKING:
-    from blixard.execution.worker.job_images import JobImages
+lazy from blixard.execution.worker.job_images import JobImages
 
 WAITING_FOR_SPACE = (
     "the store's disk is full, so this job is waiting to save its result or files; "

@@ -7,6 +7,7 @@ import time
 from functools import partial
 
 import msgspec
+lazy from packaging.specifiers import SpecifierSet
 
 from blixard.domain.clock import Clock
 from blixard.domain.image import BUILDING_IMAGE, PIN_FUNCTION, Image, python_range
@@ -18,6 +19,9 @@ from blixard.errors import ImageBuildFailed, ImageUnavailable
 from blixard.execution.backends.contract import OutputStream
 from blixard.execution.images.contract import ImageProvider, ImageRequest, StaleLock
 from blixard.execution.worker.held import HeldAttempt
+lazy from blixard.execution.images.interpreters import contradicts_installed
+lazy from blixard.execution.images.project_files import read_dependency_files
+lazy from blixard.execution.vm.image.spec import DEFAULT_SUITE, GUEST_PYTHON
 
 RELEASE_DELAY = 10.0
 """Delay before a job whose image is unavailable is released. Without it, the worker would churn through the queue."""
@@ -101,10 +105,6 @@ def _image_request(held: HeldAttempt) -> ImageRequest:
 
 def get_guest_image(image: Image) -> Image:
     """Return the image for the Python of a VM. Raises ``ImageBuildFailed`` if it asks for another."""
-    from packaging.specifiers import SpecifierSet
-
-    from blixard.execution.vm.image.spec import DEFAULT_SUITE, GUEST_PYTHON
-
     if image.base is not None:
         return image
     python = GUEST_PYTHON[DEFAULT_SUITE]
@@ -117,9 +117,6 @@ def get_guest_image(image: Image) -> Image:
 
 
 def _contradicts_header(request: ImageRequest) -> bool:
-    from blixard.execution.images.interpreters import contradicts_installed
-    from blixard.execution.images.project_files import read_dependency_files
-
     files = read_dependency_files(request)
     return contradicts_installed(request.image.packages if files is None else files.expected)
 

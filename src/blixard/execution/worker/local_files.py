@@ -24,6 +24,7 @@ from blixard.execution.worker.options import DEFAULT_CACHE_BYTES
 from blixard.execution.worker.trash import Trash, delete_paths
 from blixard.protocol.transport.threaded import Steps, hash_in_steps, run_steps
 from blixard.system.locks import FileLock
+lazy from blixard.execution.bundling.archive import unpack
 
 MAX_ENTRIES = 10_000
 """Also limits the files that are empty or used in place, which do not count toward the size limit."""
@@ -399,8 +400,6 @@ async def _wait_for_fetches(files: list[_LocalFile], fetched: int) -> None:
 
 def _unpack_missing(archive: Path, target: Path) -> None:
     """Unpack a bundle, or restore its missing files in place, since warm processes import from that directory."""
-    from blixard.execution.bundling.archive import unpack  # imported lazily: command jobs do not need it
-
     if not target.is_dir():
         unpack(archive, target)
         return

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,9 +14,7 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.worker import WorkerOffer
 from blixard.errors import NotSupportedHere
 from blixard.execution.worker.warning_log import WarningLog
-
-if TYPE_CHECKING:
-    from blixard.execution.images.contract import ImageProvider
+lazy from blixard.execution.images.contract import ImageProvider
 
 DEFAULT_PREFETCH = 800
 DEFAULT_CACHE_BYTES = 2048 * MIB

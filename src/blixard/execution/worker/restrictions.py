@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from blixard.domain.requirements import STRENGTH, Isolation
 from blixard.errors import BlixardError, ConfigError
-
-if TYPE_CHECKING:
-    from blixard.execution.worker.attempt_table import BackendTable
-    from blixard.protocol.workers import StoreLocation
+lazy from blixard.core.cluster.store_lookup import find_store_id, has_store
+lazy from blixard.execution.worker.attempt_table import BackendTable
+lazy from blixard.protocol.workers import StoreLocation
 
 
 def drop_weaker_backends(backends: BackendTable, minimum: Isolation) -> BackendTable:
@@ -36,8 +34,6 @@ def can_open(store: StoreLocation, own_directory: Path | None) -> bool:
 
 
 def _has_store(directory: Path, store_id: str | None) -> bool:
-    from blixard.core.cluster.store_lookup import find_store_id, has_store  # Most workers never need it.
-
     if not os.access(directory, os.R_OK | os.X_OK):
         return False
     try:

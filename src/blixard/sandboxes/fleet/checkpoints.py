@@ -23,6 +23,8 @@ from pathlib import Path
 from typing import Literal
 
 import msgspec
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from blixard.domain.rules.limits import KIB, MIB
 from blixard.domain.text.quantities import format_size
@@ -35,6 +37,8 @@ from blixard.sandboxes.records import LINKS, LOCK, RECORD, SOCKET_DIR, TEMP_SUFF
 from blixard.sandboxes.syncing import sync_tree
 from blixard.system.filesystem import translate_os_errors
 from blixard.system.threads import finish_in_thread
+lazy from blixard.execution.vm.backend.persistent import STATE_DISK
+lazy from blixard.execution.vm.hypervisor.saved import MANIFEST
 
 CHUNK_BYTES = MIB
 BLOCK_BYTES = 4 * KIB
@@ -97,8 +101,6 @@ class Untrusted(msgspec.Struct, frozen=True):
             return Entry(entry.path, "file", 0o644, size=min(entry.size, self.disk))
         if not self.in_vm:
             return entry if entry.path.startswith(_INSIDE) or (name in WRITABLE and entry.kind == "directory") else None
-        from blixard.execution.vm.backend.persistent import STATE_DISK  # Imported lazily: few hosts run VMs.
-        from blixard.execution.vm.hypervisor.saved import MANIFEST
 
         if (name, entry.kind) == (VM, "directory"):
             return Entry(entry.path, "directory", 0o700)
@@ -253,7 +255,6 @@ class Checkpoints:
         packed = zstd.compress(content, 1)
         if self._key is None:
             return packed
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         # A nonce derived from the content lets a repeated upload produce the same blob.
         nonce = hmac.digest(self._key[32:], packed, "sha256")[:NONCE_BYTES]
@@ -263,9 +264,6 @@ class Checkpoints:
         if hashlib.sha256(blob).hexdigest() != digest:
             raise ValueError("its content does not match its digest")
         if self._key is not None:
-            from cryptography.exceptions import InvalidTag
-            from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
             try:
                 blob = AESGCM(self._key[:32]).decrypt(blob[:NONCE_BYTES], blob[NONCE_BYTES:], None)
             except InvalidTag:

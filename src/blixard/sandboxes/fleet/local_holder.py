@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Concatenate
+from typing import Concatenate
 
 import msgspec
 
@@ -28,9 +28,7 @@ from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.run import FREE_SPACE_HINT
 from blixard.system.filesystem import is_full
 from blixard.telemetry import LogThrottle
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
 
 CLEANUP_SECONDS = 600.0
 logger = logging.getLogger(__name__)

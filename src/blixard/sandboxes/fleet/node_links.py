@@ -7,7 +7,6 @@ import contextlib
 import functools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from blixard.core.cluster.identity import load_identity
 from blixard.errors import BlixardError, ServerUnreachable, SessionExpired, Unavailable
@@ -16,10 +15,8 @@ from blixard.sandboxes.fleet.dialing import Dialer
 from blixard.sandboxes.fleet.link import HEARTBEAT_SECONDS, Link, Tasks, race
 from blixard.sandboxes.fleet.placement import FleetWorker
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
-    from blixard.core.services.sandboxes import LinkHandler
+lazy from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.sandboxes import LinkHandler
 
 
 class NodeLinks:

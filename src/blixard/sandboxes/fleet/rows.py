@@ -8,7 +8,7 @@ import datetime as dt
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -32,9 +32,8 @@ from blixard.sandboxes.records import (
 )
 from blixard.system.filesystem import translate_os_errors
 from blixard.system.locks import is_free
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.guards.keys import REMEDY
 
 KEY_BYTES = 64
 """Half encrypts the chunks, and half derives their nonces."""
@@ -511,8 +510,6 @@ class SandboxRows:
         try:
             return await asyncio.to_thread(keys.open, sealed, purpose)
         except ConfigError as error:
-            from blixard.core.services.guards.keys import REMEDY  # Imported lazily: workers need no services.
-
             raise ConfigError(f"the sandbox has had secrets, and {error.message}", hint=REMEDY) from error
 
     async def clean_up(self, select: Callable[[SandboxRow], bool]) -> None:

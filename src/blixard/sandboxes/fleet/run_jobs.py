@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -23,9 +22,9 @@ from blixard.errors import Unavailable
 from blixard.sandboxes.fleet.rows import SandboxRow
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.request import to_job_spec
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.dispatch.waiting_syncs import QueuedRun
+lazy from blixard.protocol.jobs import SubmitRequest
 
 WAIT_SECONDS = 30.0
 """How long to wait for a lease before failing with an error that explains the delay."""
@@ -56,10 +55,6 @@ def _build_spec(record: SandboxRecord, labels: dict[str, str]) -> JobSpec:
 
 async def lease_queued_job(plane: ControlPlane, row: SandboxRow, get_held: Callable[[], Awaitable[SandboxRow]]) -> None:
     """Submit the row's job, and claim the waiting runs of its session in their order until this one has started."""
-    # Imported lazily: few sandboxes are queued.
-    from blixard.core.services.dispatch.waiting_syncs import QueuedRun
-    from blixard.protocol.jobs import SubmitRequest
-
     assert row.job is not None
     assert row.session is not None
     namespace, table, labels = row.record.namespace, plane.sandbox_rows, {RUN_LABEL: row.session.strip("()")}

@@ -7,7 +7,7 @@ import hmac
 import typing
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -27,9 +27,7 @@ from blixard.sandboxes.fleet.run_jobs import HIDDEN_SPEC, lease_queued_job
 from blixard.sandboxes.host_calls import HostReply
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.request import to_job_spec
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
 
 F = TypeVar("F", bound=Callable[..., Awaitable[object]])
 READ_BLOB, PUT_BLOB = "read_blob", "put_blob"

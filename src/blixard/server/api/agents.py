@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -29,10 +29,10 @@ from blixard.server.api.http.response import Header, Response, StreamingResponse
 from blixard.server.api.metrics import ApiMetrics
 from blixard.server.api.operation import CLIENT_CLOSED_REQUEST, error_response, get_exchange
 from blixard.server.api.waits import ClientDisconnected
-
-if TYPE_CHECKING:
-    from blixard.server.mcp.remote import RemoteAgent, RemoteAgents
-    from blixard.server.mcp.server import McpServer
+lazy from blixard.server.mcp.lines import MAX_LINE_BYTES
+lazy from blixard.server.mcp.messages import LEGACY, MODERN, UNSUPPORTED_VERSION
+lazy from blixard.server.mcp.remote import AgentOptions, AgentOwner, RemoteAgent, RemoteAgents, remote_address
+lazy from blixard.server.mcp.server import McpServer, encode_message, invalid_request_reply
 
 PATH = "/mcp"
 SESSION = "mcp-session-id"
@@ -85,14 +85,6 @@ class AgentEndpoint:
                 f"cross-origin requests to {PATH} are not allowed", hint="send the request without an Origin header"
             )
         access = await self._authenticator.admit(scope, CREATE_SANDBOX, get_exchange(scope).peer)
-        # Imported lazily, since most servers have no remote agents.
-        from blixard.server.mcp.lines import MAX_LINE_BYTES
-        from blixard.server.mcp.remote import (
-            AgentOptions,
-            AgentOwner,
-            RemoteAgents,
-            remote_address,
-        )
 
         if (rejection := await _reject_unknown_version(scope, receive)) is not None:
             return rejection
@@ -151,14 +143,11 @@ class _McpExchange:
         status = 200
         if not session and isinstance(first, dict) and "error" in first:
             status = STATUSES.get(first["error"]["code"], 200)
-        from blixard.server.mcp.server import encode_message
 
         return Response(status, encode_message(first), content_type=JSON, headers=headers)
 
     async def _stream_events(self, first: Message) -> AsyncIterator[bytes]:
         """Yield progress notifications and then the result as server-sent events."""
-        from blixard.server.mcp.server import encode_message
-
         message = first
         while message is not None:
             yield b"event: message\ndata: %b\n\n" % encode_message(message)
@@ -196,10 +185,6 @@ class _McpExchange:
 
 async def _reject_unknown_version(scope: HTTPScope, receive: Receive) -> Response | None:
     """Return an error response if ``MCP-Protocol-Version`` is unsupported. The oldest clients omit the header."""
-    from blixard.server.mcp.lines import MAX_LINE_BYTES
-    from blixard.server.mcp.messages import LEGACY, MODERN, UNSUPPORTED_VERSION
-    from blixard.server.mcp.server import encode_message, invalid_request_reply
-
     version = get_header(scope, "mcp-protocol-version").strip()
     if version in {"", MODERN, *LEGACY}:
         return None
@@ -219,8 +204,6 @@ def _find_session(agent: RemoteAgent, name: str) -> McpServer:
 
 def _starts_session(scope: HTTPScope, message: bytes) -> bool:
     """Return whether the message is a legacy ``initialize`` request. The latest revision has no sessions."""
-    from blixard.server.mcp.messages import MODERN
-
     if get_header(scope, "mcp-protocol-version") == MODERN:
         return False
     try:

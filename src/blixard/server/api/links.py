@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from blixard.errors import InvalidRequest
 from blixard.protocol.workers import LINK_PROTOCOL
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
 from blixard.server.api.http.headers import find_header
 from blixard.server.api.http.response import Response
 from blixard.server.api.operation import get_exchange
-
-if TYPE_CHECKING:
-    from blixard.core.services.sandboxes import LinkHandler
+lazy from blixard.core.services.sandboxes import LinkHandler
 
 _HEAD = f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {LINK_PROTOCOL}\r\n\r\n".encode()
 

@@ -13,11 +13,14 @@ import struct
 import sys
 from collections.abc import Callable, Iterator
 
+lazy import uvloop
+
 from blixard.config.settings import Settings
 from blixard.server.api.metrics import disable_multiprocess_mode
 from blixard.server.api.server import BoundAddresses, Server
 from blixard.system.garbage import limit_malloc_arenas, limit_malloc_thresholds, schedule_collections
 from blixard.system.upgrade_guard import load_modules
+lazy from blixard.execution.worker.open_files import raise_open_file_limit
 
 logger = logging.getLogger(__name__)
 EXIT_STOPPED = 0
@@ -40,10 +43,6 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 def run_server(settings: Settings, on_ready: Callable[[BoundAddresses], None], *, server: Server | None = None) -> int:
     """Run ``serve`` on uvloop, which handles a third more requests than the default event loop."""
-    import uvloop
-
-    from blixard.execution.worker.open_files import raise_open_file_limit
-
     raise_open_file_limit()
     request_short_time_slices()
     limit_malloc_arenas()

@@ -7,7 +7,7 @@ import gzip
 from collections.abc import Sequence
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
@@ -34,9 +34,7 @@ from blixard.server.dashboard.logins import Logins, get_cookie, get_path_key
 from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first
 from blixard.server.dashboard.routing import PAGES, Page
 from blixard.server.dashboard.templates import load_templates
-
-if TYPE_CHECKING:
-    from blixard.server.api.http.asgi import HTTPScope, Receive
+lazy from blixard.server.api.http.asgi import HTTPScope, Receive
 
 PATH = "/ui/"
 STATIC = "static/"

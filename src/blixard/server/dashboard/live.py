@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from blixard.errors import BlixardError
 from blixard.protocol.routes import EVENTS_TYPE
 from blixard.server.api.http.response import Response
 from blixard.server.api.operation import get_exchange
 from blixard.server.api.waits import ClientDisconnected
-
-if TYPE_CHECKING:
-    from blixard.server.api.http.asgi import HTTPScope, Receive, ResponseStart, Send
-    from blixard.server.dashboard.live_views import LiveViews, View, ViewSource
+lazy from blixard.server.api.http.asgi import HTTPScope, Receive, ResponseStart, Send
+lazy from blixard.server.dashboard.live_views import LiveViews, View, ViewSource
 
 HEARTBEAT_SECONDS = 5.0
 """Interval at which an idle stream sends a heartbeat."""

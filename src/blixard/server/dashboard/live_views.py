@@ -6,14 +6,12 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from blixard.errors import BlixardError, Unavailable
 from blixard.telemetry import Logger
-
-if TYPE_CHECKING:
-    from blixard.core.services.changes import ChangeNotifier
-    from blixard.core.services.event_stream import EventStreamService
+lazy from blixard.core.services.changes import ChangeNotifier
+lazy from blixard.core.services.event_stream import EventStreamService
 
 SECONDS = 1.0
 """Minimum interval between two renders of a view."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 
 from blixard.errors import BlixardError, LoginFailed, Unauthenticated, Unavailable
 from blixard.server.api.auth.access import TRUSTED
@@ -15,9 +14,7 @@ from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
 from blixard.server.dashboard.logins import MAX_SECONDS, Login, Logins, end_session, get_cookie
 from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first, is_safe_redirect
-
-if TYPE_CHECKING:
-    from blixard.server.api.http.asgi import HTTPScope
+lazy from blixard.server.api.http.asgi import HTTPScope
 
 MAX_FAILURES = 10
 FAILURE_SECONDS = 60.0

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -24,11 +24,9 @@ from blixard.server.api.auth.authority import Lookups, register_check
 from blixard.server.api.auth.sealed import seal, unseal
 from blixard.server.api.http.bodies import is_encrypted, raw_path
 from blixard.server.api.http.headers import get_header, list_header_values
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
-    from blixard.server.api.auth.sign_in_links import SignInLinks
-    from blixard.server.api.http.asgi import HTTPScope
+lazy from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.server.api.auth.sign_in_links import SignInLinks
+lazy from blixard.server.api.http.asgi import HTTPScope
 
 IDLE_SECONDS = 12 * 3600.0
 MAX_SECONDS = 7 * 24 * 3600.0

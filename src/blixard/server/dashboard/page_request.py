@@ -11,7 +11,7 @@ import datetime as dt
 import re
 import shlex
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import msgspec
@@ -31,10 +31,8 @@ from blixard.server.api.operation import ApiContext, Endpoint, HttpCall
 from blixard.server.dashboard.forms import markup
 from blixard.server.dashboard.logins import get_cookie, get_path_key
 from blixard.server.dashboard.templates import MENU
-
-if TYPE_CHECKING:
-    from blixard.server.api.http.asgi import HTTPScope, Receive
-    from blixard.server.dashboard.templates import Templates
+lazy from blixard.server.api.http.asgi import HTTPScope, Receive
+lazy from blixard.server.dashboard.templates import Templates
 
 # Routes are annotated with Any because only their scopes matter here.
 Q = TypeVar("Q")

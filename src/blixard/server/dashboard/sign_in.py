@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import msgspec
@@ -25,10 +24,8 @@ from blixard.server.dashboard.login_page import (
 )
 from blixard.server.dashboard.logins import Logins, get_cookie
 from blixard.server.dashboard.page_request import PageRequest, get_first, is_safe_redirect
-
-if TYPE_CHECKING:
-    from blixard.server.api.auth.identity_provider import IdentityProvider
-    from blixard.server.api.http.asgi import HTTPScope
+lazy from blixard.server.api.auth.identity_provider import IdentityProvider
+lazy from blixard.server.api.http.asgi import HTTPScope
 
 BEGIN, CALLBACK = "sign-in", "signed-in"
 """Paths below ``/ui/``, outside any namespace. The second must be registered with the provider."""

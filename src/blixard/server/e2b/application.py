@@ -40,6 +40,7 @@ from blixard.server.e2b.rights import ApiKeyLink
 from blixard.server.e2b.template_context import TemplateContext
 from blixard.server.e2b.tokens import AccessTokens, TokenKind
 from blixard.telemetry import Logger
+lazy from blixard.server.api.ports.port_forwarding import forward
 
 PROGRAMS_PORT, CODE_PORT = "49983", "49999"
 TRAFFIC_HEADER = "e2b-traffic-access-token"
@@ -121,8 +122,6 @@ class E2bApplication:
 
     async def _forward(self, scope: HTTPScope, receive: Receive, sandbox: str, port: str) -> Response:
         """Proxy a request to a sandbox port. As on E2B, no token is needed unless public traffic is disabled."""
-        from blixard.server.api.ports.port_forwarding import forward
-
         token = get_header(scope, TRAFFIC_HEADER)
         namespace = (await self._open_token(scope, token, TokenKind.CODE, sandbox)).namespace if token else None
         sandboxes, number = self._context.plane.sandboxes, parse_port(port)

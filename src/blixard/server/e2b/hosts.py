@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import ipaddress
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -14,9 +13,7 @@ from blixard.errors import Forbidden
 from blixard.protocol.boxes import EXTEND_SANDBOX, SANDBOX, ExtendSandboxRequest, SandboxState
 from blixard.protocol.route import NoQuery
 from blixard.server.e2b.template_context import TemplateContext
-
-if TYPE_CHECKING:
-    from blixard.core.services.sandboxes import SandboxService
+lazy from blixard.core.services.sandboxes import SandboxService
 
 MAX_CHECKED_SANDBOXES = 10_000
 

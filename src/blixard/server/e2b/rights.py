@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from blixard.client.links.link import EventCursor, Link, Request
 from blixard.core.operations.operation import Call, check_parameter
@@ -18,10 +18,8 @@ from blixard.protocol.route import Scope
 from blixard.protocol.transport.port_streams import ClientStream
 from blixard.server.api.auth.access import Access, check_scopes, has_required_scopes
 from blixard.server.api.auth.audit import audit_subject
-
-if TYPE_CHECKING:
-    from blixard.server.api.operation import ApiContext
-    from blixard.server.e2b.hosts import SandboxHostFilter
+lazy from blixard.server.api.operation import ApiContext
+lazy from blixard.server.e2b.hosts import SandboxHostFilter
 
 R = TypeVar("R")
 

@@ -12,7 +12,6 @@ import hashlib
 import hmac
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -22,9 +21,7 @@ from blixard.server.api.auth.sealed import seal, unseal
 from blixard.server.api.http.asgi import HeaderScope
 from blixard.server.api.http.headers import get_header
 from blixard.server.e2b.keys import key_to_token
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
 
 MAX_RECENT_TOKENS = 1_000
 """Number of recently used tokens whose signed URLs can be verified. Using an evicted token restores it."""

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -35,10 +35,8 @@ from blixard.server.mcp.job_files import deliver_artifacts, upload_input
 from blixard.server.mcp.messages import ToolCall
 from blixard.server.mcp.sandbox_files import SandboxFiles
 from blixard.server.mcp.text import describe_groups, join_paths, truncate
-
-if TYPE_CHECKING:
-    from blixard.client.async_client import AsyncClient
-    from blixard.client.blocking import Client
+lazy from blixard.client.async_client import AsyncClient
+lazy from blixard.client.blocking import Client
 
 T = TypeVar("T")
 TAG = "agent"

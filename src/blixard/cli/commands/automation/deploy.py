@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from blixard.cli.output import format_time, note, print_json, print_line, print_list
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.errors import InvalidRequest, NotFound
-
-if TYPE_CHECKING:
-    from blixard.protocol.jobs.functions import Deployment
+lazy from blixard.cli.commands.automation.schedule import load_apps
+lazy from blixard.cli.views.apps import fetch_apps
+lazy from blixard.protocol.jobs.functions import Deployment
+lazy from blixard.sdk.deployment import deploy_app
 
 app = CommandGroup()
 
@@ -26,9 +27,6 @@ def deploy(
     prune: Annotated[bool, option("--prune", help="Delete undeclared schedules instead of pausing them.")] = False,
     as_json: Json = False,
 ) -> int:
-    from blixard.cli.commands.automation.schedule import load_apps
-    from blixard.sdk.deployment import deploy_app
-
     apps, deployments = load_apps(file), []
     # A framework's tasks need no declaration. Any other empty app may just be a file that does not import its jobs.
     names = [each.name for each in apps if each.functions or (each.installation and each.installation.resolvers)]
@@ -50,8 +48,6 @@ def deploy(
 def undeploy(
     ctx: Context, name: Annotated[str, argument(metavar="APP", help="Name of the app.")], as_json: Json = False
 ) -> int:
-    from blixard.cli.views.apps import fetch_apps
-
     known = {view.app for view in ctx.obj.call(lambda client: client.functions.list())}
     known |= {view.name for view in ctx.obj.call(fetch_apps) if view.outboxes}
     if name not in known:

@@ -6,8 +6,11 @@ import datetime as dt
 import shlex
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 from zoneinfo import ZoneInfo
+lazy import importlib
+lazy import traceback
+lazy from pathlib import Path
 
 from msgspec.structs import replace as changed
 
@@ -38,9 +41,10 @@ from blixard.domain.text.quantities import format_duration, plural
 from blixard.domain.text.spec_text import describe_call
 from blixard.errors import Forbidden, InvalidRequest, ScheduleNotFound
 from blixard.protocol.schedules import BackfillReply, BackfillRequest, ScheduleView
-
-if TYPE_CHECKING:
-    from blixard.sdk.app import App
+lazy from blixard.execution.bundling.bundler import module_name
+lazy from blixard.sdk.app import App
+lazy from blixard.sdk.installed.loading import load_app
+lazy from blixard.sdk.scheduling import sync_schedules
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Run jobs on a cron schedule or at an interval.")
@@ -399,8 +403,6 @@ def sync(
     prune: Annotated[bool, option("--prune", help="Delete undeclared schedules instead of pausing them.")] = False,
     as_json: Json = False,
 ) -> int:
-    from blixard.sdk.scheduling import sync_schedules
-
     apps = load_apps(file)
 
     async def run_with_client(client: AsyncClient) -> list[ScheduleView]:
@@ -421,15 +423,6 @@ def sync(
 
 def load_apps(file: str) -> list[App]:
     """Import a file or ``module:name`` as a worker would, and return its apps. Raises ``InvalidRequest``."""
-    import importlib
-    import sys
-    import traceback
-    from pathlib import Path
-
-    from blixard.execution.bundling.bundler import module_name
-    from blixard.sdk.app import App
-    from blixard.sdk.installed.loading import load_app
-
     path = Path(file).resolve()
     is_reference = ":" in file and not path.exists()
     if not is_reference and (not path.is_file() or path.suffix != ".py"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from blixard import __version__
 from blixard.cli.error_report import report
@@ -14,12 +14,19 @@ from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, e
 from blixard.domain.text.quantities import plural
 from blixard.errors import ConfigError
 from blixard.system.local_paths import check_not_on_host
-
-if TYPE_CHECKING:
-    from blixard.config.settings import Settings
-    from blixard.core.storage.recovery.backup import BackupManifest
-    from blixard.core.storage.sealing import KeyRing
-    from blixard.sandboxes.records import SandboxRecord
+lazy from blixard.config.recorded import has_external_key, read_recorded
+lazy from blixard.config.settings import Settings
+lazy from blixard.core.cluster.store_lookup import check_store_id, find_store_id
+lazy from blixard.core.services.clock import SystemClock
+lazy from blixard.core.storage.recovery.backup import BackupManifest, make_backup
+lazy from blixard.core.storage.recovery.backup_records import LAST_BACKUP, write_record
+lazy from blixard.core.storage.recovery.key_check import count_sealed
+lazy from blixard.core.storage.recovery.rotation import add_backup
+lazy from blixard.core.storage.sealing import KeyRing
+lazy from blixard.infrastructure import ProductionInfrastructureFactory
+lazy from blixard.sandboxes.backup import save_sandboxes
+lazy from blixard.sandboxes.copies import WorkingCopies
+lazy from blixard.sandboxes.records import SandboxRecord
 
 app = CommandGroup()
 BACKUP_HELP = (
@@ -46,12 +53,6 @@ def backup(
     as_json: Json = False,
 ) -> int:
     invocation = ctx.obj
-    from blixard.core.cluster.store_lookup import check_store_id, find_store_id
-    from blixard.core.services.clock import SystemClock
-    from blixard.core.storage.recovery.backup import make_backup
-    from blixard.core.storage.recovery.backup_records import LAST_BACKUP, write_record
-    from blixard.core.storage.recovery.rotation import add_backup
-    from blixard.sandboxes.backup import save_sandboxes
 
     check_not_on_host(target)
     settings = get_local_settings(invocation)
@@ -107,10 +108,6 @@ def _print_result(target: Path, result: BackupManifest, deleted: list[str]) -> N
 
 def _load_keys(settings: Settings, database: Path) -> KeyRing:
     """Return the server's keys. Any other would encrypt files that its operator could not restore."""
-    from blixard.config.recorded import has_external_key, read_recorded
-    from blixard.core.storage.recovery.key_check import count_sealed
-    from blixard.infrastructure import ProductionInfrastructureFactory
-
     keys = ProductionInfrastructureFactory(settings).create_key_source()
     known, used = set(keys.read_ids()), count_sealed(database)
     is_unset = read_recorded(settings.storage.data_dir).has_external_key and not has_external_key(settings)
@@ -124,6 +121,4 @@ def _load_keys(settings: Settings, database: Path) -> KeyRing:
 
 def find_sandboxes(data_dir: Path) -> list[SandboxRecord]:
     """Return the sandboxes of the host itself. They are not copied into a cluster."""
-    from blixard.sandboxes.copies import WorkingCopies
-
     return [record for record in WorkingCopies(data_dir / "boxes").list_all() if record.ended_at is None]

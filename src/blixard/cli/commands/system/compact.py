@@ -6,6 +6,8 @@ from blixard.cli.local_store import find_database, get_local_settings, require_n
 from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, examples
 from blixard.domain.text.quantities import format_size
+lazy from blixard.core.cluster.directory import check_not_used
+lazy from blixard.core.storage.recovery.compaction import compact_database
 
 app = CommandGroup()
 
@@ -18,9 +20,6 @@ app = CommandGroup()
     epilog=examples("compact", "--data-dir /var/lib/blixard compact"),
 )
 def compact(ctx: Context, as_json: Json = False) -> int:
-    from blixard.core.cluster.directory import check_not_used
-    from blixard.core.storage.recovery.compaction import compact_database
-
     data_dir = get_local_settings(ctx.obj).storage.data_dir
     require_named_directory(ctx.obj)
     database, _ = find_database(data_dir)

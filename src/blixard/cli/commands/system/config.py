@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import Annotated
 
 import msgspec
+lazy import apsw
 
 from blixard.cli.output import note, print_result
 from blixard.cli.parsing.grammar import CommandGroup, Context, examples, option
@@ -17,6 +18,9 @@ from blixard.config.recorded import list_unset_retentions
 from blixard.config.settings import Settings
 from blixard.errors import BlixardError
 from blixard.system.platforms import IS_WINDOWS
+lazy from blixard.cli.local_store import find_database
+lazy from blixard.core.services.retention import FACT, PruningRecord, inherit_periods
+lazy from blixard.core.storage.sqlite.existing import read_table
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Show settings and their sources.")
@@ -60,12 +64,6 @@ def show(
 
 def _read_recorded_periods(settings: Settings) -> dict[str, float]:
     """Return what applies instead of the unset retention periods, or nothing if there is no readable store."""
-    import apsw
-
-    from blixard.cli.local_store import find_database
-    from blixard.core.services.retention import FACT, PruningRecord, inherit_periods
-    from blixard.core.storage.sqlite.existing import read_table
-
     storage = settings.storage
     try:
         facts = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -18,10 +18,18 @@ from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.execution.vm.image.spec import DEFAULT_NAME, DEFAULT_SUITE, GUEST_PYTHON
 from blixard.system.platforms import require_linux
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.image.spec import ImageSpec
-    from blixard.execution.vm.image.store import ImageRecord, ImageStore
+lazy from blixard.cli.image_records import describe_named, list_cached, list_named, prune_images, warn_about_shadowing
+lazy from blixard.cli.local_vms import vm_directory
+lazy from blixard.cli.run.images import read_image_flags
+lazy from blixard.cli.views.build_view import show_build
+lazy from blixard.client.dependencies.collection import read_text
+lazy from blixard.client.dependencies.scan import is_project_file
+lazy from blixard.errors import NotSupportedHere
+lazy from blixard.execution.vm.image.builder import ImageBuilder
+lazy from blixard.execution.vm.image.recipe import ImageRecipe
+lazy from blixard.execution.vm.image.spec import ImageSpec, check_spec
+lazy from blixard.execution.vm.image.store import ImageRecord, ImageStore
+lazy from blixard.execution.vm.setup import PROCESSOR, describe_missing, list_missing
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="List, build and remove images.")
@@ -43,8 +51,6 @@ Refresh = Annotated[bool, option("--refresh", help="Rebuild a VM image with the 
     epilog=examples("image list", "image list --json"),
 )
 def list_images(ctx: Context, as_json: Json = False) -> int:
-    from blixard.cli.image_records import list_cached, list_named, warn_about_shadowing
-
     named, store = list_named(ctx.obj), _open_store(ctx.obj)
     warn_about_shadowing(named, store.names())
     return _print_images([*named, *store.records(), *list_cached(ctx.obj)], as_json=as_json)
@@ -106,8 +112,6 @@ def build(
     *,
     options: CliJobOptions,
 ) -> int:
-    from blixard.client.dependencies.scan import is_project_file
-
     invocation, requirements = ctx.obj, options.requirements
     has_project = any(is_project_file(path) or path.is_dir() for path in map(Path, requirements))
     if (
@@ -149,11 +153,6 @@ def build_vm_image(
     as_json: Json = False,
 ) -> int:
     require_linux("building a VM image", "run this on a worker's host; for a sandbox image, add --python 3")
-    from blixard.cli.image_records import list_named, warn_about_shadowing
-    from blixard.cli.views.build_view import show_build
-    from blixard.client.dependencies.collection import read_text
-    from blixard.execution.vm.image.builder import ImageBuilder
-    from blixard.execution.vm.image.spec import ImageSpec
 
     invocation = ctx.obj
     spec = ImageSpec(
@@ -179,9 +178,6 @@ def build_vm_image(
 
 
 def _build_named(invocation: Invocation, name: str, options: CliJobOptions, *, as_json: bool) -> int:
-    from blixard.cli.image_records import describe_named, warn_about_shadowing
-    from blixard.cli.run.images import read_image_flags
-
     image = read_image_flags(options)
     assert image is not None
     if name == DEFAULT_NAME:  # This name would shadow the default guest image for VM jobs.
@@ -205,11 +201,6 @@ def _last_refresh_date(invocation: Invocation, name: str) -> str:
 
 def _check_programs(store: ImageStore, spec: ImageSpec) -> None:
     """Report all missing tools up front, rather than one at a time during the build."""
-    from blixard.errors import NotSupportedHere
-    from blixard.execution.vm.image.recipe import ImageRecipe
-    from blixard.execution.vm.image.spec import check_spec
-    from blixard.execution.vm.setup import PROCESSOR, describe_missing, list_missing
-
     recipe = ImageRecipe(check_spec(spec))
     if store.find_part(recipe.boot_key) and store.find_part(recipe.root_key):
         return
@@ -229,8 +220,6 @@ def prune(
     names: Annotated[list[str] | None, argument(metavar="[NAME]...", help="Named images to remove first.")] = None,
     as_json: Json = False,
 ) -> int:
-    from blixard.cli.image_records import prune_images
-
     invocation = ctx.obj
     pruned = prune_images(invocation, _open_store(invocation), names or [])
     if as_json:
@@ -244,7 +233,4 @@ def prune(
 
 
 def _open_store(invocation: Invocation) -> ImageStore:
-    from blixard.cli.local_vms import vm_directory
-    from blixard.execution.vm.image.store import ImageStore
-
     return ImageStore(vm_directory(invocation) / "images")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -14,9 +14,28 @@ from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.text.quantities import plural
 from blixard.errors import ConfigError, InvalidRequest, StoreDamaged
-
-if TYPE_CHECKING:
-    from blixard.config.settings import Settings
+lazy from blixard.config.recorded import RECORD_NAME, has_external_key, read_recorded
+lazy from blixard.config.settings import Settings
+lazy from blixard.core.services.guards.keys import REMEDY as KEY_REMEDY
+lazy from blixard.core.services.guards.keys import describe_missing_keys, find_missing_keys
+lazy from blixard.core.storage.files.logs import check_logs
+lazy from blixard.core.storage.recovery.backup import (
+    COMMITS,
+    check_blob,
+    check_database,
+    check_outputs,
+    list_blob_references,
+    recovery_hint,
+    verify_backup,
+)
+lazy from blixard.core.storage.recovery.key_check import count_sealed
+lazy from blixard.core.storage.recovery.rescue import rescue
+lazy from blixard.core.storage.recovery.table_digests import digest_at_same_commit
+lazy from blixard.core.storage.sealing import KEY_FILE
+lazy from blixard.core.storage.sqlite.existing import MANIFEST
+lazy from blixard.core.storage.sqlite.lost_wal import LOSS, REMEDY, has_lost_writes
+lazy from blixard.core.storage.sqlite.wal import check_wal
+lazy from blixard.infrastructure import ProductionInfrastructureFactory
 
 app = CommandGroup()
 VERIFY_HELP = (
@@ -78,8 +97,6 @@ def verify(
 
 def _print_next_step(verdict: VerifyResult) -> None:
     """Explain how to recover from a corrupt backup or database. Other corruption affects only the item itself."""
-    from blixard.core.storage.recovery.backup import recovery_hint
-
     place = Path(verdict.place)
     if verdict.kind == "backup" and any("when the backup was made" not in problem for problem in verdict.problems):
         note(f"next: {recovery_hint(place)}")
@@ -90,8 +107,6 @@ def _print_next_step(verdict: VerifyResult) -> None:
 
 
 def _rescue(invocation: Invocation, settings: Settings, places: list[Path], target: Path, *, as_json: bool) -> int:
-    from blixard.core.storage.recovery.rescue import rescue
-
     if len(places) > 1:
         raise InvalidRequest("--rescue takes one data directory", field="--rescue")
     database, _ = find_database(places[0])
@@ -119,12 +134,6 @@ async def _verify_all(places: list[Path], settings: Settings) -> list[VerifyResu
 
 
 async def _verify(place: Path, settings: Settings) -> VerifyResult:
-    from blixard.core.storage.files.logs import check_logs
-    from blixard.core.storage.recovery.backup import check_database, check_outputs, verify_backup
-    from blixard.core.storage.sqlite.existing import MANIFEST
-    from blixard.core.storage.sqlite.lost_wal import LOSS, REMEDY, has_lost_writes
-    from blixard.core.storage.sqlite.wal import check_wal
-
     if (place / MANIFEST).exists():
         return VerifyResult(str(place), "backup", await verify_backup(place))
     path, kind = find_database(place)
@@ -144,8 +153,6 @@ async def _verify(place: Path, settings: Settings) -> VerifyResult:
 
 
 async def _check_blobs(data_dir: Path, database: Path, settings: Settings) -> list[str]:
-    from blixard.core.storage.recovery.backup import check_blob, list_blob_references
-
     try:
         blobs = open_blobs(data_dir, settings)
     except ConfigError as error:
@@ -160,12 +167,6 @@ async def _check_blobs(data_dir: Path, database: Path, settings: Settings) -> li
 
 
 def _check_keys(data_dir: Path, database: Path, settings: Settings) -> list[str]:
-    from blixard.config.recorded import RECORD_NAME, has_external_key, read_recorded
-    from blixard.core.services.guards.keys import REMEDY, describe_missing_keys, find_missing_keys
-    from blixard.core.storage.recovery.key_check import count_sealed
-    from blixard.core.storage.sealing import KEY_FILE
-    from blixard.infrastructure import ProductionInfrastructureFactory
-
     if read_recorded(data_dir).has_external_key and not has_external_key(settings):
         note("the encryption key was not checked: set the server's secrets.key or secrets.key_file for this command")
         return []
@@ -174,7 +175,7 @@ def _check_keys(data_dir: Path, database: Path, settings: Settings) -> list[str]
     missing = find_missing_keys(count_sealed(database), keys)
     if not missing:
         return []
-    problem = f"{describe_missing_keys(missing)}; {REMEDY}"
+    problem = f"{describe_missing_keys(missing)}; {KEY_REMEDY}"
     if has_external_key(settings) or (data_dir / KEY_FILE).exists() or (data_dir / RECORD_NAME).exists():
         return [problem]
     note(problem)  # After a restore or an upgrade, nothing says whether the server has its key in a setting.
@@ -182,9 +183,6 @@ def _check_keys(data_dir: Path, database: Path, settings: Settings) -> list[str]
 
 
 def _compare(databases: list[Path]) -> list[str]:
-    from blixard.core.storage.recovery.backup import COMMITS
-    from blixard.core.storage.recovery.table_digests import digest_at_same_commit
-
     found = digest_at_same_commit(databases, f"SELECT commit_number FROM {COMMITS}")
     if not found:
         return ["the nodes never reached the same commit during the check: try again under a lighter write load"]

@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from blixard.cli.commands.system.image import vm_group
 from blixard.cli.invocation import Invocation
@@ -15,11 +15,16 @@ from blixard.cli.parsing.completion import complete_vm_ids
 from blixard.cli.parsing.grammar import TAIL, CommandGroup, Context, Json, Shape, argument, examples
 from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.errors import InvalidRequest, MachineLost, NotSupportedHere, VmUnavailable
-
-if TYPE_CHECKING:
-    from blixard.cli.local_vms import LocalVm
-    from blixard.domain.vm import VmView
-    from blixard.execution.vm.manager import VmManager
+lazy from blixard.cli.local_vms import LocalVm, build_image, confirm, find_vm, find_vms, step_reporter, vm_directory
+lazy from blixard.cli.shell.guest_terminal import run_in_guest
+lazy from blixard.domain.vm import VmView
+lazy from blixard.execution.vm.agent_link import run_program
+lazy from blixard.execution.vm.control import ForkOne, PauseOne, ResumeOne, SnapshotOne, StopOne
+lazy from blixard.execution.vm.manager import VmManager
+lazy from blixard.execution.vm.service import VmService
+lazy from blixard.execution.vm.setup import can_install, install_missing, list_missing
+lazy from blixard.infrastructure import ProductionInfrastructureFactory
+lazy from blixard.infrastructure.vms import create_hypervisor, find_missing_for_vms, hypervisor_name
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Set up and manage virtual machines. Use `blixard vms` to list them.")
@@ -37,8 +42,6 @@ MIB = 1 << 20
     epilog=examples("vms", "vms --json"),
 )
 def vms(ctx: Context, as_json: Json = False) -> int:
-    from blixard.cli.local_vms import find_vms, vm_directory
-
     invocation = ctx.obj
     found = [item.vm for item in invocation.run(find_vms(vm_directory(invocation)))]
     if as_json:
@@ -74,9 +77,6 @@ def _format_row(vm: VmView) -> tuple[str, ...]:
     epilog=examples("vm setup"),
 )
 def setup(ctx: Context) -> int:
-    from blixard.cli.local_vms import build_image, step_reporter
-    from blixard.infrastructure.vms import create_hypervisor, find_missing_for_vms, hypervisor_name
-
     invocation = ctx.obj
     report = step_reporter(invocation.quiet)
     settings = invocation.config.settings
@@ -100,9 +100,6 @@ def _install_missing(report: Callable[[str], None], hypervisor: str) -> bool:
 
     Raises ``NotSupportedHere`` with instructions if they must be installed manually.
     """
-    from blixard.cli.local_vms import confirm
-    from blixard.execution.vm.setup import can_install, install_missing, list_missing
-
     packages = ", ".join(sorted({finding.package for finding in list_missing(hypervisor) if finding.package}))
     if packages and can_install() and not confirm(f"Missing packages: {packages}. Install with apt?"):
         note("nothing was installed")
@@ -136,16 +133,12 @@ def shell(ctx: Context, vm_id: VmId) -> int:
 
 def _run_program(invocation: Invocation, vm_id: str, argv: tuple[str, ...], *, terminal: bool) -> int:
     async def run(found: LocalVm) -> int:
-        from blixard.cli.shell.guest_terminal import run_in_guest
-
         return await run_in_guest(found.client, found.vm.id, argv, terminal=terminal)
 
     return _run_on_vm(invocation, vm_id, run)
 
 
 def _run_on_vm(invocation: Invocation, vm_id: str, use: Callable[[LocalVm], Coroutine[object, object, int]]) -> int:
-    from blixard.cli.local_vms import find_vm, vm_directory
-
     async def find_and_run() -> int:
         return await use(await find_vm(vm_directory(invocation), vm_id))
 
@@ -155,8 +148,6 @@ def _run_on_vm(invocation: Invocation, vm_id: str, use: Callable[[LocalVm], Coro
 @group.command(help="Pause a VM. Its job's timeout keeps running.", epilog=examples("vm pause vm_01jd…"))
 def pause(ctx: Context, vm_id: VmId) -> int:
     async def action(found: LocalVm) -> int:
-        from blixard.execution.vm.control import PauseOne
-
         await found.client.ask(PauseOne(vm=found.vm.id), type(None))
         print_line(f"{found.vm.id}\tpaused")
         return 0
@@ -167,8 +158,6 @@ def pause(ctx: Context, vm_id: VmId) -> int:
 @group.command(help="Resume a paused VM.", epilog=examples("vm resume vm_01jd…"))
 def resume(ctx: Context, vm_id: VmId) -> int:
     async def action(found: LocalVm) -> int:
-        from blixard.execution.vm.control import ResumeOne
-
         await found.client.ask(ResumeOne(vm=found.vm.id), type(None))
         print_line(f"{found.vm.id}\tresumed")
         return 0
@@ -182,8 +171,6 @@ def resume(ctx: Context, vm_id: VmId) -> int:
 )
 def stop(ctx: Context, vm_id: VmId) -> int:
     async def action(found: LocalVm) -> int:
-        from blixard.execution.vm.control import StopOne
-
         await found.client.ask(StopOne(vm=found.vm.id), type(None))
         print_line(f"{found.vm.id}\tstopped")
         return 0
@@ -197,8 +184,6 @@ def stop(ctx: Context, vm_id: VmId) -> int:
 )
 def snapshot(ctx: Context, vm_id: VmId) -> int:
     async def action(found: LocalVm) -> int:
-        from blixard.execution.vm.control import SnapshotOne
-
         print_line(await found.client.ask(SnapshotOne(vm=found.vm.id), str))
         return 0
 
@@ -214,8 +199,6 @@ def fork(ctx: Context, vm_id: VmId) -> int:
     origin, dot, _ = vm_id.rpartition(".")
 
     async def action(found: LocalVm) -> int:
-        from blixard.execution.vm.control import ForkOne
-
         print_line(await found.client.ask(ForkOne(vm=vm_id if dot else found.vm.id), str))
         return 0
 
@@ -227,9 +210,6 @@ async def check_vms(invocation: Invocation, report: Callable[[str], None]) -> li
 
     Raises ``NotSupportedHere``, ``MachineLost`` or an image build error.
     """
-    from blixard.execution.vm.service import VmService
-    from blixard.infrastructure import ProductionInfrastructureFactory
-
     manager = ProductionInfrastructureFactory(invocation.config.settings).create_vm_manager(pool=0)
     service = VmService(manager)
     try:
@@ -249,8 +229,6 @@ async def _check(manager: VmManager, report: Callable[[str], None]) -> list[str]
     started_at = time.monotonic()
     lease = await manager.acquire(manager.default_requirements())
     try:
-        from blixard.execution.vm.agent_link import run_program
-
         ended, out, _ = await run_program(lease.link, ("/usr/bin/python3", "-c", "print(6 * 7)"))
     finally:
         await manager.release(lease, broken=True)

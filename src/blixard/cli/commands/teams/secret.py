@@ -12,6 +12,8 @@ from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, e
 from blixard.domain.secret import check_secret_name
 from blixard.errors import InvalidRequest
 from blixard.protocol.secrets import DEFAULT_HEADER
+lazy from blixard.domain.network.registry import parse_registry
+lazy from blixard.execution.images.docker_logins import find_docker_login
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Manage secrets, which are granted to jobs by name.")
@@ -89,9 +91,6 @@ def import_docker(
     prefix: Annotated[str, option(metavar="TEXT", help="Prefix for the names of the secrets.")] = "",
     as_json: Json = False,
 ) -> int:
-    from blixard.domain.network.registry import parse_registry
-    from blixard.execution.images.docker_logins import find_docker_login
-
     names = [check_secret_name(f"{prefix}REGISTRY_{part}", field="--prefix") for part in ("USERNAME", "PASSWORD")]
     ctx.obj.config.check_destination(f"the secret {names[1]}")
     if (host := parse_registry(registry)) is None:

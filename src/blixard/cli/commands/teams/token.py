@@ -16,6 +16,9 @@ from blixard.client.async_client import AsyncClient
 from blixard.errors import InvalidRequest, TokenNotFound
 from blixard.protocol.route import ROLE_SCOPES, AccessRole, Scope, role_of
 from blixard.protocol.tokens import MAX_LISTED, CreateTokenRequest, E2bUse, TokenView
+lazy from blixard.core.services.teams.tokens import new_secret
+lazy from blixard.protocol.transport.token_file import read_token_file
+lazy from blixard.system.filesystem import write_private
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Create, list and revoke access tokens.")
@@ -98,10 +101,6 @@ def generate(
         option(metavar="FILE", help="Write a secret to this file (mode 0600), unless it exists. Repeatable."),
     ] = None,
 ) -> int:
-    from blixard.core.services.teams.tokens import new_secret
-    from blixard.protocol.transport.token_file import read_token_file
-    from blixard.system.filesystem import write_private
-
     if not file:
         print_line(new_secret())
     for path in file or ():

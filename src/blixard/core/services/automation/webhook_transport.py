@@ -14,20 +14,17 @@ import os
 import socket
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+lazy from collections.abc import Mapping
+lazy from types import SimpleNamespace
 
 import msgspec
+lazy import aiohttp
+lazy from aiohttp.abc import AbstractResolver, ResolveResult
 
 from blixard.domain.network.webhook import check_url, is_public, private_address_error
 from blixard.errors import InvalidRequest
 from blixard.protocol.transport.problems import parse_retry_after
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from types import SimpleNamespace
-
-    import aiohttp
-    from aiohttp.abc import ResolveResult
 
 CONNECT_TIMEOUT = 5.0
 RESPONSE_TIMEOUT = 15.0
@@ -65,8 +62,6 @@ class HttpWebhookTransport:
 
     async def post(self, url: str, headers: Mapping[str, str], body: bytes) -> DeliveryResult:
         """Post a message. Network errors are returned in the receipt, not raised."""
-        import aiohttp
-
         started_at = time.monotonic()
         try:
             check_url(url, allow_private=self._allow_private)
@@ -97,8 +92,6 @@ class HttpWebhookTransport:
 
     async def _send(self, url: str, headers: Mapping[str, str], body: bytes) -> aiohttp.ClientResponse:
         """Return the response. If the receiver has closed a connection that was kept open, try one other."""
-        import aiohttp
-
         trace = {"is_reused": False}
         post = partial(
             self._open().post, url, data=body, headers=headers, allow_redirects=False, trace_request_ctx=trace
@@ -117,8 +110,6 @@ class HttpWebhookTransport:
             await session.close()
 
     def _open(self) -> aiohttp.ClientSession:
-        import aiohttp
-
         if self._session is None:
             connector = aiohttp.TCPConnector(
                 resolver=_make_validating_resolver(allow_private=self._allow_private),
@@ -144,8 +135,6 @@ async def _note_reuse(_session: aiohttp.ClientSession, context: SimpleNamespace,
 
 
 def _make_validating_resolver(*, allow_private: bool) -> aiohttp.abc.AbstractResolver:
-    from aiohttp.abc import AbstractResolver
-
     class ValidatingResolver(AbstractResolver):
         async def resolve(
             self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from blixard.domain.grants import Grants
 from blixard.domain.requirements import Isolation
@@ -14,10 +13,8 @@ from blixard.domain.spec import JobSpec, get_effective_grants
 from blixard.domain.worker import WorkerOffer
 from blixard.errors import Forbidden
 from blixard.protocol.workers import StoreLocation
-
-if TYPE_CHECKING:
-    from blixard.core.storage.repositories.all import Repositories
-    from blixard.core.storage.repositories.teams.namespaces import StoredNamespace
+lazy from blixard.core.storage.repositories.all import Repositories
+lazy from blixard.core.storage.repositories.teams.namespaces import StoredNamespace
 
 NO_GRANTS = Grants()
 

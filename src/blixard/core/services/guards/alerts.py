@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from blixard.protocol.troubles import Trouble
+lazy from blixard.protocol.troubles import Trouble
 
 logger = logging.getLogger(__name__)
 

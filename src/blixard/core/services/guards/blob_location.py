@@ -9,6 +9,8 @@ from pathlib import Path
 from blixard.config.recorded import RECORD_NAME, read_recorded
 from blixard.core.storage.files.blobs import BlobStore
 from blixard.errors import BlobNotFound, ConfigError, StoreDamaged, StoreUnavailable
+lazy from blixard.core.storage.hiqlite.disk import DATABASE as NODE_DATABASE
+lazy from blixard.core.storage.recovery.backup import BLOBS, DATABASE, list_blob_references
 
 SAMPLE_SIZE = 20
 """How many blobs are looked up at a new URL."""
@@ -61,10 +63,6 @@ async def _check_all_listed(missing: set[str], blobs: BlobStore) -> None:
 
 def _list_remote_blobs(data_dir: Path) -> list[str]:
     """Return the digests of the referenced blobs that the data directory lacks."""
-    # Imported lazily: every embedded command imports this module.
-    from blixard.core.storage.hiqlite.disk import DATABASE as NODE_DATABASE
-    from blixard.core.storage.recovery.backup import BLOBS, DATABASE, list_blob_references
-
     database = next(filter(Path.exists, (data_dir / "store" / NODE_DATABASE, data_dir / DATABASE)), None)
     digests = [] if database is None else list_blob_references(database)
     local = {path.name for path in (data_dir / BLOBS).glob("??/*")}

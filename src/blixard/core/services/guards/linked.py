@@ -14,6 +14,7 @@ from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.services.guards.store_id import DATABASE
 from blixard.errors import Conflict, StoreUnavailable
 from blixard.system.filesystem import translate_os_errors, write_private
+lazy from blixard.protocol.troubles import DIRECTORY_NOT_OWNED, Trouble
 
 MARKER = "blixard.owner"
 """Holds the ID of the first store that used the directory through a link or mount."""
@@ -39,8 +40,6 @@ class LinkedDirectories:
 
     def check(self) -> list[str]:
         """Return the names of the directories that belong to another store, and update the alert."""
-        from blixard.protocol.troubles import DIRECTORY_NOT_OWNED, Trouble  # Imported lazily for fast startup.
-
         names = [path.name for path in self._list_linked() if self._is_foreign(path)]
         if not names:
             self._alerts.clear(DIRECTORY_NOT_OWNED)

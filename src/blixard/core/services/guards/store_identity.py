@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from blixard.core.storage.repositories.maintenance.store_facts import CREATED_AT
 from blixard.errors import StoreUnavailable
-
-if TYPE_CHECKING:
-    from blixard.core.services.core import Core
-    from blixard.protocol.troubles import Trouble
+lazy from blixard.core.services.core import Core
+lazy from blixard.protocol.troubles import Trouble
 
 ALERT_SECONDS = 60.0
 """How long an alert lasts after the last request that showed its cause. Workers retry more often than that."""

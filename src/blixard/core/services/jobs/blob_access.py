@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from blixard.core.storage.files.blobs import BlobInfo, BlobInTransit, BlobSource, BlobStore
 from blixard.domain.clock import Clock
@@ -19,9 +18,7 @@ from blixard.domain.rules.namespaces import ALL_NAMESPACES, is_default
 from blixard.errors import BlobNotFound
 from blixard.protocol.blobs import BlobContents, BlobList
 from blixard.protocol.transport.transfers import transfer_all
-
-if TYPE_CHECKING:
-    from blixard.core.storage.repositories.all import Repositories
+lazy from blixard.core.storage.repositories.all import Repositories
 
 __all__ = ["BlobAccess", "BlobInTransit"]
 UPLOAD_RETENTION_SECONDS = 24 * 3600.0

@@ -7,7 +7,6 @@ import contextlib
 import hashlib
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -23,9 +22,7 @@ from blixard.errors import InvalidRequest, LimitExceeded, TokenNotFound, Unauthe
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import REVOKE_TOKEN, CreateTokenReply, CreateTokenRequest, Creation, E2bUse, TokenView
 from blixard.telemetry import Logger
-
-if TYPE_CHECKING:
-    from blixard.core.services.teams.people import PeopleService
+lazy from blixard.core.services.teams.people import PeopleService
 
 PREFIX = "blx_"
 E2B_PREFIX = "e2b_"

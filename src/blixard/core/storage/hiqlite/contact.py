@@ -6,16 +6,13 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import blixard_hiqlite
 import msgspec
+lazy from blixard_hiqlite import Status
 
 from blixard.core.storage.hiqlite.settings import NodeSettings
 from blixard.errors import StoreUnavailable
-
-if TYPE_CHECKING:
-    from blixard_hiqlite import Status
 
 POLL_SECONDS = 0.25
 LEADER_TIMEOUT = 6.0

@@ -10,10 +10,11 @@ from collections.abc import Sequence
 from functools import partial
 from importlib.resources import files
 from importlib.resources.abc import Traversable
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import blixard_hiqlite
 from blixard_hiqlite import Failure, Node, Operation
+lazy from blixard_hiqlite import Settings, Status
 
 from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.hiqlite.batching import RequestBatcher
@@ -49,9 +50,6 @@ from blixard.domain.text.quantities import format_sizes
 from blixard.errors import BlixardError, Conflict, InternalError, StoreFull, StoreUnavailable
 from blixard.system.filesystem import check_local, make_private_directory
 from blixard.system.held_files import lost_file_error
-
-if TYPE_CHECKING:
-    from blixard_hiqlite import Settings, Status
 
 START_SECONDS = 60.0
 """How long a starting node waits to be admitted to the cluster. Receiving a snapshot extends this time."""

@@ -5,18 +5,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from blixard_hiqlite import Status
 
 from blixard.core.storage.hiqlite.engine_http import call_engine, open_client
 from blixard.core.storage.hiqlite.member_files import has_log
 from blixard.core.storage.hiqlite.settings import Member, NodeSettings
 from blixard.errors import ConfigError, StoreUnavailable
 from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, ShortHttpClient
-
-if TYPE_CHECKING:
-    from blixard_hiqlite import Status
 
 CHANGE_TIMEOUT = 30.0
 REQUEST_TIMEOUT = 3.0

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import apsw
 
+lazy from blixard.core.storage.recovery.backup_files import mark_omitted_outputs
+lazy from blixard.core.storage.recovery.restart import prepare_copy
+
 
 def adopt_copy(connection: apsw.Connection, *, logs: Path) -> None:
-    from blixard.core.storage.recovery.backup_files import mark_omitted_outputs
-    from blixard.core.storage.recovery.restart import prepare_copy
-
     prepare_copy(connection)
     mark_omitted_outputs(connection, logs)  # A tool such as Litestream restores only the database.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from blixard.core.storage.database import Database
 from blixard.core.storage.repositories.adoption import AdoptionRepository
@@ -50,11 +49,9 @@ from blixard.core.storage.repositories.value_types import ValueTypeRepository
 from blixard.core.storage.repositories.webhooks import WebhookRepository
 from blixard.core.storage.repositories.workflows import WorkflowRepository
 from blixard.core.storage.statements import load_statements
-
-if TYPE_CHECKING:
-    from blixard.core.storage.repositories.apps.functions import FunctionRepository
-    from blixard.core.storage.repositories.apps.outboxes import OutboxRepository
-    from blixard.core.storage.repositories.backlog import BacklogRepository
+lazy from blixard.core.storage.repositories.apps.functions import FunctionRepository
+lazy from blixard.core.storage.repositories.apps.outboxes import OutboxRepository
+lazy from blixard.core.storage.repositories.backlog import BacklogRepository
 
 STATEMENTS = load_statements(Path(__file__).parents[1] / "sql")
 
@@ -109,19 +106,12 @@ class Repositories:
 
     @cached_property
     def functions(self) -> FunctionRepository:
-        # Imported lazily: defining its structs would slow down every command in embedded mode.
-        from blixard.core.storage.repositories.apps.functions import FunctionRepository
-
         return FunctionRepository(self._database, STATEMENTS)
 
     @cached_property
     def outboxes(self) -> OutboxRepository:
-        from blixard.core.storage.repositories.apps.outboxes import OutboxRepository
-
         return OutboxRepository(self._database, STATEMENTS)
 
     @cached_property
     def backlog(self) -> BacklogRepository:
-        from blixard.core.storage.repositories.backlog import BacklogRepository
-
         return BacklogRepository(self._database, STATEMENTS)

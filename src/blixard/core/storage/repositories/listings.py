@@ -17,6 +17,7 @@ from blixard.domain.rules.batch import batch_job_id
 from blixard.domain.rules.limits import MAX_SLICE_BYTES
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.spec_text import CALL_HEADER, MAX_DECLARED_CALL
+lazy from blixard.domain.text.spellings import list_spellings
 
 Cursor = tuple[int, int]
 """A job's creation or end time, depending on the order, and its sequence number or its index in a batch."""
@@ -174,8 +175,6 @@ class ListingRepository(Repository):
 
 
 def _build_search_params(text: str | None, actor: str | None, budget: int) -> Params:
-    from blixard.domain.text.spellings import list_spellings  # Other commands start faster without it.
-
     return {
         "budget": budget,
         "text": text,

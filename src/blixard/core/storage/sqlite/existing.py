@@ -13,6 +13,8 @@ import msgspec
 from blixard.errors import ConfigError, StoreUnavailable
 from blixard.system.filesystem import identify_file
 from blixard.system.platforms import IS_MACOS
+lazy from blixard.core.storage.files.blobs import has_blobs
+lazy from blixard.core.storage.files.logs import has_logs
 
 _log = logging.getLogger(__name__)
 PAGE = 4096
@@ -121,8 +123,6 @@ def find_data_directories(directory: Path) -> list[str]:
     found = [name for name in ("blobs", "logs") if (directory / name).is_dir()]
     if not found:
         return []
-    from blixard.core.storage.files.blobs import has_blobs  # Imported lazily: rarely needed.
-    from blixard.core.storage.files.logs import has_logs
 
     checks = {"blobs": has_blobs, "logs": has_logs}
     return [name for name in found if checks[name](directory / name)]

@@ -12,15 +12,12 @@ import logging
 import re
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
+lazy from importlib.resources.abc import Traversable
 
 import apsw
 import msgspec
 
 from blixard.errors import InternalError, StoreUnavailable
-
-if TYPE_CHECKING:
-    from importlib.resources.abc import Traversable
 
 _log = logging.getLogger(__name__)
 _FILE = re.compile(r"(?P<number>\d{4})_(?P<name>[a-z0-9_]+)\.sql")

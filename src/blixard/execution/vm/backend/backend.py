@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from typing import TYPE_CHECKING
 
 from blixard.domain.job_io.job_call import JobCall
 from blixard.domain.lease import AttemptRef
@@ -30,9 +29,7 @@ from blixard.execution.vm.backend.outcomes import build_outcome
 from blixard.execution.vm.backend.plan import JobPlan, plan_job
 from blixard.execution.vm.backend.run import Run
 from blixard.execution.vm.lease import TooLarge, VmLease, VmLeaser, VmRequirements
-
-if TYPE_CHECKING:
-    from blixard.execution.vm.backend.modules import ModuleSource
+lazy from blixard.execution.vm.backend.modules import ModuleSource
 
 ACQUIRE_TIMEOUT = 20.0
 """How long an unstarted job waits for host memory, or for a failing VM type to recover, before it is requeued.
@@ -110,8 +107,6 @@ class MicroVmBackend(TaskBackend):
             raise AttemptRefused(refused_outcome("NotSupportedHere", message, hint=hint))
         if isinstance(execution.spec.payload, WasmPayload):
             if self._modules is None:
-                from blixard.execution.vm.backend.modules import ModuleSource
-
                 self._modules = ModuleSource(self.settings)
             return await self._modules.plan(execution, execution.spec.payload)
         return await asyncio.to_thread(plan_job, execution, self.settings)

@@ -13,11 +13,12 @@ import importlib
 import os
 import sys
 import threading
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
-if TYPE_CHECKING:
-    from blixard.domain.requirements import Isolation
-    from blixard.execution.worker.processes.process import PreforkedWorker
+lazy from blixard.core.services.core import preload_statements
+lazy from blixard.domain.requirements import Isolation
+lazy from blixard.execution.backends import linux
+lazy from blixard.execution.worker.processes.process import PreforkedWorker
 
 SHARED = (
     "blixard.infrastructure.factory",
@@ -51,7 +52,6 @@ def prefork_worker(
         return
     for name in SHARED:
         importlib.import_module(name)
-    from blixard.core.services.core import preload_statements
 
     preload_statements()
     reading, stdin_write = os.pipe()
@@ -67,9 +67,6 @@ def prefork_worker(
         _run_child(reading, writing, expects, is_command=is_command, is_simple=is_simple, is_map=is_map)
     os.close(reading)
     os.close(writing)
-    from blixard.execution.worker.processes.process import (
-        PreforkedWorker,  # lazy: short commands only call `has_preforked`
-    )
 
     _STARTED.append(PreforkedWorker(pid, stdin_write, stderr_read))
 
@@ -78,7 +75,6 @@ def _supports_pidfd() -> bool:
     """Return whether an event loop can wait for a process to exit, which needs pidfds (Linux 5.3)."""
     if sys.platform != "linux":
         return False
-    from blixard.execution.backends import linux  # Imported lazily: short commands only call `has_preforked`.
 
     return linux.has_pidfds()
 
@@ -106,7 +102,6 @@ def _run_child(
 
     All other inherited file descriptors are closed.
     """
-    from blixard.domain.requirements import Isolation
     from blixard.execution.backends.processors import start_session
     from blixard.execution.backends.sandbox.kernel import close_all_except
 

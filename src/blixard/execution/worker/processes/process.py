@@ -14,6 +14,7 @@ from typing import cast
 from blixard.execution.backends import linux
 from blixard.system.greenlets import unpatched, uses_gevent
 from blixard.system.platforms import IS_MACOS
+lazy from blixard.execution.backends.leftover_processes import has_exited
 
 TAIL_BYTES = 8192
 EXIT_POLL_SECONDS = 0.05
@@ -151,8 +152,6 @@ class PreforkedWorker(ChildProcess):
             loop.add_reader(self._watch, self._reap)
 
     def _poll(self) -> None:
-        from blixard.execution.backends.leftover_processes import has_exited  # Imported lazily: it is rarely needed.
-
         if has_exited(self.pid):
             self._handle_exit()
         else:

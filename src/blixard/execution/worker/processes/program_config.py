@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.worker import AppOptions
 from blixard.system.unix_sockets import are_peers_anonymous
-
-if TYPE_CHECKING:
-    from blixard.config.settings import Settings
+lazy from blixard.config.recorded import list_unset_retentions
+lazy from blixard.config.settings import Settings
 
 EXIT_OK, EXIT_BROKEN = 0, 125
 EXIT_MISUSED = 2
@@ -60,8 +57,6 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
 def build_program_config(settings: Settings, **fields: object) -> WorkerProgramConfig:
     """Return the configuration for a worker with these settings."""
     if not (fields.get("server") or fields.get("socket")):
-        from blixard.config.recorded import list_unset_retentions
-
         fields["unset_retentions"] = list_unset_retentions(settings)
     raw = msgspec.Raw(settings.model_dump_json(exclude_none=True).encode())
     ca_file = str(settings.server.ca_file or "")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -23,9 +23,7 @@ from blixard.protocol.system import PRUNE, REMOVE_JOBS, PruneRequest
 from blixard.protocol.tokens import CREATE_TOKEN
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.auth.access import Access, Authenticator
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
 
 R = TypeVar("R")
 REJECTION_LOG_SECONDS = 60.0

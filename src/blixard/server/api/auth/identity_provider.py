@@ -12,7 +12,7 @@ import secrets
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote_plus, urlencode, urlsplit
 
 import aiohttp
@@ -23,9 +23,7 @@ from blixard.domain.network.address import is_loopback
 from blixard.domain.person import BegunSignIn, KnownPerson
 from blixard.errors import ConfigError, LoginFailed, Unavailable
 from blixard.system.filesystem import is_exposed
-
-if TYPE_CHECKING:
-    from blixard.config.settings import LoginSettings
+lazy from blixard.config.settings import LoginSettings
 
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA")
 """Asymmetric algorithms only: with a symmetric one, anyone who can verify a token can also forge one."""

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import msgspec
 
 from blixard.errors import ConfigError
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
 
 T = TypeVar("T")
 

@@ -8,6 +8,8 @@ import ssl
 from pathlib import Path
 from typing import NamedTuple
 
+lazy from cryptography import x509
+
 from blixard.errors import ConfigError
 from blixard.protocol.transport.node_transport import NODE_NAME
 from blixard.telemetry import Logger
@@ -81,8 +83,6 @@ class Certificate:
 
 def _read_validity(path: Path) -> Validity | None:
     """Return the validity of the chain's certificate that expires first, or None if only OpenSSL can parse the file."""
-    from cryptography import x509  # Imported lazily: a server without TLS does not need it.
-
     try:
         first = min(x509.load_pem_x509_certificates(path.read_bytes()), key=lambda each: each.not_valid_after_utc)
     except (OSError, ValueError, x509.InvalidVersion) as error:

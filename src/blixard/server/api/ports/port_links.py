@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import time
-from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import msgspec
@@ -13,9 +12,7 @@ import msgspec
 from blixard.domain.network.address import is_loopback
 from blixard.errors import ConfigError, NotSupportedHere, Unauthenticated
 from blixard.protocol.ports import LOCAL_DOMAIN, PortLink, SandboxPort
-
-if TYPE_CHECKING:
-    from blixard.core.services.control_plane import ControlPlane
+lazy from blixard.core.services.control_plane import ControlPlane
 
 PARAMETER = "blixard_link"
 """Name of the query parameter that carries the proof, and of the cookie that stores it."""

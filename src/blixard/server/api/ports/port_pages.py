@@ -17,6 +17,7 @@ from blixard.server.api.http.headers import find_header
 from blixard.server.api.http.response import Response
 from blixard.server.api.operation import ApiContext
 from blixard.server.api.ports.port_links import LINK_HINT, PARAMETER
+lazy from blixard.server.api.ports.port_forwarding import forward
 
 _PROOF = re.compile(rb"(?:^|&)" + PARAMETER.encode() + rb"=([^&]*)")
 """Matches the proof in a query string."""
@@ -48,7 +49,6 @@ async def _proxy(context: ApiContext, scope: HTTPScope, receive: Receive, target
             raise Unauthenticated("the token that created this link is no longer valid", hint=LINK_HINT) from None
         is_owner = Scope.OWNER in access.scopes
         await HostAccess(context.plane, record.namespace, is_owner=is_owner).check_sandbox(target.sandbox)
-    from blixard.server.api.ports.port_forwarding import forward
 
     headers = [(name, value) for name, value in scope["headers"] if name != b"cookie"]
     forwarded: HTTPScope = {

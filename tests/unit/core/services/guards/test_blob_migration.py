@@ -51,7 +51,7 @@ async def test_incomplete_copy_is_refused(tmp_path, bucket, monkeypatch):
 
 async def test_the_old_url_is_needed_until_the_blobs_are_local(tmp_path, bucket, monkeypatch):
     digest = hashlib.sha256(b"code").hexdigest()
-    monkeypatch.setattr("blixard.core.storage.recovery.backup.list_blob_references", lambda _: [digest])
+    monkeypatch.setattr("blixard.core.services.guards.blob_location.list_blob_references", lambda _: [digest])
     local = open_store_blobs(tmp_path, "")
     (tmp_path / "blixard.db").touch()
 

@@ -65,7 +65,7 @@ class RunningProvider:
     def change(self, response: flask.Response) -> flask.Response:
         storage = flask.g.oidc_provider_mock_storage
         if self.changes_keys and flask.request.path.endswith("/authorize"):
-            storage.jwk = type(storage.jwk).generate_key(is_private=True)
+            storage.jwk = type(storage.jwk).generate_key(private=True)
         if response.mimetype == "text/html":
             response.set_data(
                 re.sub(r"<link[^>]*>", "", response.get_data(as_text=True))
@@ -73,10 +73,10 @@ class RunningProvider:
         answer = response.get_json(silent=True)
         if self.forge is not None and isinstance(answer, dict) and "id_token" in answer:
             claims = jwt.decode(answer["id_token"], options={"verify_signature": False})
-            answer["id_token"] = self.forge(claims, Signer(storage.jwk.as_dict(is_private=True)))
+            answer["id_token"] = self.forge(claims, Signer(storage.jwk.as_dict(private=True)))
             response.set_data(json.dumps(answer))
         if override := self.overrides.get(flask.request.path.rpartition("/")[2]):
-            return flask.make_response(override(answer, Signer(storage.jwk.as_dict(is_private=True))))
+            return flask.make_response(override(answer, Signer(storage.jwk.as_dict(private=True))))
         return response
 
 

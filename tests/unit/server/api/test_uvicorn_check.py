@@ -38,7 +38,7 @@ async def test_tested_versions_are_not_probed(monkeypatch, version):
     await check_uvicorn(["127.0.0.1"], None)
 
 
-@pytest.mark.parametrize("version", [f"{TESTED_VERSION}.post1", "0.1000.0", "99.0rc1", "unknown"])
+@pytest.mark.parametrize("version", [f"{TESTED_VERSION}.post1", "1.1000.0", "99.0rc1", "unknown"])
 def test_untested_versions(version):
     assert not is_tested(version)
 

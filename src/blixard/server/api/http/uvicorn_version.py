@@ -9,7 +9,7 @@ import uvicorn
 from blixard.errors import ConfigError
 from blixard.system.installation import install_command
 
-TESTED_VERSION = "0.59.1"
+TESTED_VERSION = "1.0.0"
 INSTALLED_VERSION: str = getattr(uvicorn, "__version__", "(unknown version)")
 
 

@@ -67,8 +67,8 @@ test-engines: ## Test Compose on Docker Engine and the chart on a kubelet, in an
 # Tiers that mostly wait share a session with another, so that the cores stay busy.
 SLOW_TIERS = integration+browser+vm cluster+faults+counterparts alone
 
-test-slow: ## Run the tiers of CI except that of `make test`
-	@scripts/test $(SLOW_TIERS)
+test-slow: ## Run the tiers of CI except that of `make test`; THIRD=1, 2 or 3 runs what CI does on one day
+	@scripts/test $(SLOW_TIERS) $(if $(filter-out all,$(THIRD)),-- --third=$(THIRD))
 
 test-all: ## Run every tier except those of `make test-release`, `make test-kvm`, `make test-engines` and `make soak-apps`
 	@scripts/test default $(SLOW_TIERS)

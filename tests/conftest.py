@@ -30,6 +30,7 @@ pytest.register_assert_rewrite("tests.support")
 pytest_plugins = [
     "tests.tier_selection",
     "tests.longest_first",
+    "tests.rotation",
     "tests.network_relay",
     "tests.migrated_store",
     "tests.linux_only",

@@ -1,6 +1,6 @@
 """A pytest plugin that starts the slowest files first, so that no process is left alone with one at the end.
 
-pytest-xdist would sort by the number of tests, and the slowest files have few. After a run of ``.ci/run``,
+pytest-xdist would sort by the number of tests, and the slowest files have few. After ``THIRD=all .ci/run``,
 ``python -m tests.longest_first`` regenerates ``durations.json`` from the reports in ``build/test-results``.
 """
 
@@ -46,7 +46,7 @@ def main() -> None:
         durations = read_durations(report).most_common()
         slow[report.stem] = {path: round(seconds) for path, seconds in durations if seconds >= MIN_SECONDS}
     if not slow:
-        sys.exit(f"There are no reports in {REPORTS}. Run .ci/run first.")
+        sys.exit(f"There are no reports in {REPORTS}. Run `THIRD=all .ci/run` first.")
     DURATIONS.write_text(json.dumps(slow, indent=2) + "\n")
 
 

@@ -196,21 +196,21 @@ TIERS = {
 }
 
 
-def _is_within(path: str, parent: str) -> bool:
+def is_within(path: str, parent: str) -> bool:
     return parent in {"", path} or path.startswith(f"{parent}/")
 
 
 @functools.cache
 def tier_of_path(path: str) -> str:
     """Return the tier of the unmarked tests in a file, given relative to ``tests/``."""
-    return max((len(each), name) for name, tier in TIERS.items() for each in tier.paths if _is_within(path, each))[1]
+    return max((len(each), name) for name, tier in TIERS.items() for each in tier.paths if is_within(path, each))[1]
 
 
 def collects(name: str, path: str) -> bool:
     """Return whether a run of the tier imports this file."""
     own = tier_of_path(path)
     is_importable = not TIERS[own].needs_cargo  # otherwise it may import the cluster's binding
-    return own == name or (is_importable and any(_is_within(path, each) for each in TIERS[name].marked_in))
+    return own == name or (is_importable and any(is_within(path, each) for each in TIERS[name].marked_in))
 
 
 def tier_of_test(path: str, markers: set[str]) -> str:

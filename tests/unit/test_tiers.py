@@ -85,6 +85,16 @@ def test_ci_continues_after_a_failure(tmp_path, failing):
     assert done.returncode == (failing in targets)
 
 
+@pytest.mark.parametrize(("chosen", "expected"), [({}, "[123]"), ({"THIRD": "2"}, "2"), ({"THIRD": "all"}, "all")])
+def test_ci_names_the_third_that_it_runs(tmp_path, chosen, expected):
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    environment = {"PATH": os.defpath, "MAKEFLAGS": "--dry-run", **chosen}
+    output = subprocess.run(["bash", ".ci/run"], cwd=tmp_path, env=environment, capture_output=True, check=True).stdout
+    [third] = set(re.findall(rf"`THIRD=({expected}) .ci/run`", output.decode()))
+    assert re.findall(r"--third=(\w+)", output.decode()) == ([] if third == "all" else [third])
+
+
 @pytest.mark.parametrize(
     ("row", "unchecked"),
     [

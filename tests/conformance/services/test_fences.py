@@ -44,7 +44,7 @@ WRITES = [
     ("workflow_continue", {"arguments": NO_ARGUMENTS}),
 ]
 READS = {
-    *("announce_checkpoint", "resume", "long_run", "published", "publication_marks"),
+    *("announce_checkpoint", "resume", "published", "publication_marks"),
     *("step", "read_step_part", "step_error", "step_records", "step_results", "stdin", "child_options", "has_child"),
     *("workflow_begin", "workflow_results", "workflow_read", "workflow_poll", "workflow_journal", "workflow_failures"),
 }

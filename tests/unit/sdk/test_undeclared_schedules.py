@@ -54,11 +54,14 @@ def project(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def old_server(monkeypatch):
-    async def lacks_feature(*_):
-        return False
+def without_declarations(monkeypatch):
+    """Store schedules as releases before 0.10 did."""
+    put = client_schedules.ScheduleCalls.put
 
-    monkeypatch.setattr(client_schedules, "supports_feature", lacks_feature)
+    async def put_undeclared(*args, **options):
+        return await put(*args, **options | {"declaration": None})
+
+    monkeypatch.setattr(client_schedules.ScheduleCalls, "put", put_undeclared)
 
 
 def test_a_renamed_function_is_paused_resumed_and_pruned(project, caplog):
@@ -152,12 +155,12 @@ def test_a_schedule_with_manual_policies_is_paused(project):
     assert project.sync("billing", "") == {"bill": "paused"}
 
 
-@pytest.mark.usefixtures("old_server")
-def test_without_stored_declarations_the_module_of_the_function_counts(project, caplog):
+@pytest.mark.usefixtures("without_declarations")
+def test_without_stored_declarations_the_module_of_the_function_counts(project):
     project.sync("billing", scheduled("old"))
     project.sync("reports", scheduled("report"))
     assert project.sync("billing", scheduled("new")) == {"old": "paused", "new": "active", "report": "active"}
-    assert "`blixard schedule resume shop.old` resumes it" in caplog.text
+    assert project.client.schedules.show("shop.old").declaration is None
 
 
 def test_a_script_is_the_same_module_when_it_is_imported(project, monkeypatch):

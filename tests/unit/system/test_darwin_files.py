@@ -39,7 +39,7 @@ def twins(request, tmp_path):
 
 async def test_colliding_artifacts_are_reported(twins, tmp_path, monkeypatch):
     monkeypatch.setattr(downloads, "download", AsyncMock())
-    monkeypatch.setattr("blixard.client.links.features.supports_feature", AsyncMock(return_value=False))
+    monkeypatch.setattr("blixard.protocol.transport.blob_batches.split_batches", Mock(return_value=[]))
     await downloads.download_all(Mock(), [twins[0], twins[0]], tmp_path)
     with pytest.raises(InvalidRequest, match="only one of them was kept"):
         await downloads.download_all(Mock(), twins, tmp_path)

@@ -17,7 +17,7 @@ NATIVE = ROOT / "native/hiqlite"
 STORE = ROOT / "src/blixard/core/storage/hiqlite"
 PATCHES = {path.stem.rpartition("-")[0]: path for path in sorted(NATIVE.glob("patches/*.patch"))}
 REVISION = 4
-SOURCES_DIGEST = "a9d856ce9e01bd09"
+SOURCES_DIGEST = "0c37ef1c08f0276b"
 TOY_PATCH = "Why.\n--- a/lib.rs\n+++ b/lib.rs\n@@ -1,2 +1,2 @@\n first\n-broken\n+fixed\n"
 
 

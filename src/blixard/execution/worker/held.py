@@ -12,13 +12,13 @@ from typing import Protocol
 import msgspec
 
 from blixard.domain.job_io.job_call import JobCall
+from blixard.domain.job_io.step_parts import StepParts
 from blixard.domain.lease import AttemptRef, ClaimedJob, GrantedKey, GrantedSecrets
 from blixard.domain.outcome import Outcome
 from blixard.domain.spec import JobSpec
 from blixard.execution.backends.contract import BulkBackend, ExecutionBackend, MountedImage, OutputStream, StopReason
 from blixard.execution.backends.masking import Masker
 from blixard.execution.worker.durations import JobDurations
-from blixard.execution.worker.step_parts import StepParts
 from blixard.execution.worker.stream_buffer import StreamBuffer
 
 _NO_SECRETS: Mapping[str, str] = MappingProxyType({})

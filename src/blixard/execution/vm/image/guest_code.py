@@ -12,8 +12,8 @@ ADAPTERS = ("agents", "integrations", "langgraph", "openai_agents", "pydantic_ai
 """These import the libraries that they adapt, which a job's image supplies."""
 JOB_PACKAGES = (
     *ADAPTERS,
-    *("sdk", "client", "sandboxes.agent", "execution.bundling", "execution.guest", "execution.backends", "job"),
-    *("protocol", "telemetry", "domain", "config", "system", "errors", "launch"),
+    *("testing.job_double", "sdk", "client", "sandboxes.agent", "execution.bundling", "execution.guest"),
+    *("execution.backends", "job", "protocol", "telemetry", "domain", "config", "system", "errors", "launch"),
 )
 """What a job can import. An import contract in pyproject.toml keeps these from importing the rest of Blixard."""
 LIBRARY = "guest/lib"

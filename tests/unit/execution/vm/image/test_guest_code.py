@@ -23,6 +23,7 @@ import blixard.execution.guest.agent
 import blixard.execution.guest.runner
 import blixard.sdk.replay.run
 from blixard import *
+from blixard.testing import fake_job
 import os
 os.environ["BLIXARD_JOB_ID"] = "job"
 App("app").job(schedule="0 3 * * *", timezone="Europe/Paris")

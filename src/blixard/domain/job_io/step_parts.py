@@ -44,7 +44,7 @@ class StepParts:
             return None
         try:
             report = msgspec.json.decode(call.payload, type=StepDone)
-        except msgspec.MsgspecError, ValueError:  # The control plane rejects it.
+        except (msgspec.MsgspecError, ValueError):  # The control plane rejects it.
             return None
         return bytes(self._take(report.position)) if report.is_in_parts else None
 

@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
+from blixard.domain.job_io import step_parts
 from blixard.domain.job_io.job_call import JobCall
 from blixard.domain.step import StepDone, StepPart
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.execution.backends.masking import Masker
-from blixard.execution.worker import step_parts
 from blixard.execution.worker.job_calls import screen_call
 
 REPORT = JobCall(1, "step_done", msgspec.json.encode(StepDone(0, "read", 0, msgspec.Raw(b"null"), is_in_parts=True)))

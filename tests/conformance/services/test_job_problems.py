@@ -8,6 +8,8 @@ import datetime as dt
 
 import pytest
 
+from blixard.core.operations.operation import Call
+from blixard.core.operations.system import job_problems
 from blixard.core.services.control_plane import ControlPlane
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload
@@ -18,6 +20,7 @@ from blixard.errors import InvalidRequest, NotFound
 from blixard.protocol.bulk import BulkAction, BulkRequest
 from blixard.protocol.job_problems import IgnoreProblemRequest, JobProblem
 from blixard.protocol.jobs import JobFilter
+from blixard.protocol.routes import JobProblemsQuery
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
 
@@ -41,6 +44,15 @@ async def find(plane: ControlPlane, **query: object) -> list[JobProblem]:
 
 async def ids_of(plane: ControlPlane, **where: object) -> set[str]:
     return {job.id for job in (await plane.queries.jobs(NAMESPACE, JobFilter(**where))).jobs}
+
+
+async def test_a_server_lists_a_failure_before_the_next_pass(plane: ControlPlane, worker: ScriptedWorker) -> None:
+    await fail(plane, worker, "backup", "ExitCode", "exit code 1")
+    is_node = plane.database.staleness() is not None  # A node answers from its replica.
+
+    page = await job_problems(Call(plane, NAMESPACE, {}, None, JobProblemsQuery()))
+
+    assert [each.name for each in page.problems] == ([] if is_node else ["backup"])
 
 
 async def test_failures_with_the_same_error_are_one_problem(

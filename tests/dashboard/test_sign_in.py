@@ -207,13 +207,13 @@ def test_a_real_browser_signs_in(browser: Browser, provider: RunningProvider, tm
     ):
         page.goto("/ui/jobs")
         page.get_by_role("link", name="Sign in with localhost").click()
-        page.get_by_role("button", name="ada", exact=True).click()
+        page.get_by_role("button", name="Authorize as ada").click()
         expect(page.get_by_role("heading", name="Jobs")).to_be_visible()
         assert re.search(r"/ui/~\w+/jobs$", page.url)
         page.get_by_role("button", name="Log out").click()
         expect(page.get_by_role("heading", name="Log in")).to_be_visible()
         page.goto("/ui/members")
         page.get_by_role("link", name="Sign in with localhost").click()
-        page.get_by_role("button", name="ada", exact=True).click()
+        page.get_by_role("button", name="Authorize as ada").click()
         page.get_by_role("button", name="Disable").click()  # it ends the sign-in of the person who pushes it
         expect(page.get_by_role("heading", name="Log in")).to_be_visible()

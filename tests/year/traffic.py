@@ -73,7 +73,7 @@ async def fails(year, worker, ref):
 async def uses_everything(year, worker, ref):
     calls = {
         "step_done": {"position": 0, "name": "a", "started_at": year.clock.now(), "value": "x" * 2000},
-        "warn": {"topic": "types", "text": year.word()},
+        "warn": {"topic": "limit", "text": year.word()},
         "yield": {"position": 0, "value": 1},
         "publish": {"key": year.word(), "value": 1, "number": 0, "mark": "[]"},
         "submit": {"function": "jobs:child", "arguments": [[], {}], "key": "1"},

@@ -22,8 +22,6 @@ from blixard.domain.spec import JobSpec
 from blixard.execution.backends.contract import BackendSettings, Execution, OutputStream
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.execution.backends.sandbox.plan import IMAGE
-from blixard.execution.images.cache import ImageCache
-from blixard.execution.images.contract import ImageRequest
 
 MODES = {"fresh": False, "warm": True, "fork": "fork"}
 JOBS = 3
@@ -50,6 +48,10 @@ class Observer:
 
 async def make_images(directory, settings):
     """Return an image for each way to start its Python. It has this interpreter's libraries, without a download."""
+    # Unlike the backends, these need Python 3.15, which some of the libraries lack a build for.
+    from blixard.execution.images.cache import ImageCache
+    from blixard.execution.images.contract import ImageRequest
+
     cache = ImageCache(directory / "images", ImageSettings(), settings)
     image = await cache.pin(ImageRequest(namespace="default", image=Image(), needs_python=True), lambda *_: None)
     site_packages = Path(image.python.site_packages.replace(IMAGE, image.files))

@@ -4,6 +4,7 @@ import gzip
 import json
 import os
 import subprocess
+import sys
 import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -91,9 +92,9 @@ def compare_with_plain(modes, case):
 
 
 @pytest.mark.release
-def test_a_library_in_an_image_behaves_as_in_plain_python(python):
+def test_a_library_in_an_image_behaves_as_in_plain_python():
     case = CASES["numpy"]
-    modes = run_everywhere(python, case.library, case.source, images=True)
+    modes = run_everywhere(sys.executable, case.library, case.source, images=True)
     compare_with_plain(modes, case)
     imports = {mode: count_imports(reports) for mode, reports in modes.items() if mode != "plain"}
     assert imports == {f"{way}-{mode}": 1 if MODES[mode] else JOBS for way in ("switch", "execute") for mode in MODES}

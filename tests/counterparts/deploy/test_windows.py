@@ -4,6 +4,7 @@ import pytest
 
 from tests.counterparts.deploy.podman_rig import ROOT
 from tests.counterparts.install import find_uv, install, run
+from tests.support.without_lazy import copy_without_lazy_imports
 
 
 @pytest.fixture
@@ -14,8 +15,9 @@ def programs(host):
     needs = ("-r", ROOT / "pyproject.toml", "-c", ROOT / "scripts/constraints.txt")
     run(find_uv(), "pip", "install", "--quiet", "--system-certs", *target, *needs)
     directory.mkdir()
+    source = copy_without_lazy_imports(ROOT / "src", host.directory / "src")
     settings = f"WINEPREFIX='{host.directory}/wine' WINEDEBUG=-all WINEDLLOVERRIDES=mscoree,mshtml="
-    settings += f" WINEPATH='Z:{python}/Library/bin' PYTHONPATH='Z:{ROOT}/src'"
+    settings += f" WINEPATH='Z:{python}/Library/bin' PYTHONPATH='Z:{source}'"
     # Wine's services would otherwise inherit the pipes of each command, and keep them open for seconds.
     host.run("sh", "-ec", f"export {settings}; mkdir wine; exec >wine.log 2>&1; wineserver --persistent; wineboot")
     for name, arguments in (("python", ""), ("blixard", "-m blixard")):

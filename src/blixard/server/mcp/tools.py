@@ -489,15 +489,16 @@ class Toolset:
     def _wait(self, params: Wait, call: ToolCall) -> list[Object]:
         seconds = call.seconds if call.is_unlimited else min(params.seconds, call.seconds)
         call.wait_ends_at = time.time() + min(seconds, CALL_SECONDS)
-        if params.stop:
-            self._stop(params.id)
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self._exclusive_wait(params.id, call))
             except Conflict:
                 if not params.stop:
                     raise
+                self._stop(params.id)
                 return [text_block(f"{params.id} was told to stop. The call that is waiting for it gets its output.")]
+            if params.stop:  # Only now, because the stop ends an earlier wait, which would then go unnoticed.
+                self._stop(params.id)
             if self._is_job(params.id):
                 output, end = self._jobs.wait(params.id, seconds, call)
                 return _text_blocks([build_status_text(output, end), end])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -14,9 +15,12 @@ from blixard.domain.state_machine import JobState
 from blixard.errors import JobNotFound
 from blixard.server.mcp import job_files, jobs
 from blixard.server.mcp.jobs import TAG, JobTools, SubmitJob
+from blixard.server.mcp.limits import AgentLimits
 from blixard.server.mcp.messages import ToolCall
+from blixard.server.mcp.tools import Toolset
 from blixard.testing import submitted
 from tests.unit.server.mcp.local_sandbox import LocalFiles, read_tree
+from tests.waiting import PATIENCE, until
 
 
 class ClientOfOneJob:
@@ -57,6 +61,23 @@ def test_sequences_belong_to_the_project():
             tools.submit(SubmitJob(command="true", sequence="build"), ToolCall(lambda _: None, 0.0))
         found = [(job.sequence, job.state) for job in reversed(app.client.jobs().jobs)]
     assert found == [("agent.one:build", "pending"), ("agent.one:build", "blocked"), ("agent.two:build", "pending")]
+
+
+def test_a_stop_gets_the_same_answer_if_the_waiting_call_ends_at_once(tmp_path, monkeypatch):
+    app = App("agents")
+    limits = AgentLimits(spec=JobSpec(name="agent", payload=CommandPayload(argv=("true",))))
+    with submitted(app), ThreadPoolExecutor(1) as threads:
+        tools = Toolset(app.client, limits, tmp_path, data_dir=tmp_path)
+        tools.call("submit_job", {"command": "true"}, ToolCall(lambda _: None, 0.0))
+        (job,) = app.client.jobs().jobs
+        first = ToolCall(lambda _: None, PATIENCE)
+        waiting = threads.submit(tools.call, "wait", {"id": job.id}, first)
+        until(lambda: first.subject, "the first call waits")
+        cancel = tools._jobs.cancel
+        monkeypatch.setattr(tools._jobs, "cancel", lambda name: (cancel(name), waiting.result()))
+        answer = tools.call("wait", {"id": job.id, "stop": True}, ToolCall(lambda _: None, PATIENCE))
+    assert "told to stop" in answer[0]["text"]
+    assert "cancelled" in waiting.result()[-1]["text"]
 
 
 def test_only_the_newest_jobs_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,14 +39,16 @@ def were_files_replaced() -> bool:
 
 
 def is_code_outdated() -> bool:
-    """Return whether other code has been installed since preloading. Reinstalling the same code does not count.
+    """Return whether the preloaded code has been replaced or removed. Reinstalling the same code does not count.
 
     This blocks, but is cheap to repeat: files are scanned every ``SCAN_SECONDS``, or when ``__init__.py`` is replaced.
     """
     try:
         changed_at = os.stat(f"{_PACKAGE}/__init__.py").st_ctime_ns
         return bool(_checksums) and _compare_code(changed_at, time.monotonic() // SCAN_SECONDS)
-    except OSError:  # An installation is in progress, or this process has no file descriptor to spare.
+    except FileNotFoundError:  # An installer has removed the files, and jobs that import from them fail meanwhile.
+        return bool(_checksums)
+    except OSError:  # This process has no file descriptor to spare.
         return False
 
 

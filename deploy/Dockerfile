@@ -37,7 +37,8 @@ FROM $RUST AS store
 COPY --from=base /usr/local /usr/local
 RUN ldconfig && python3 -m venv /venv
 COPY native/hiqlite /source/blixard/native/hiqlite
-COPY src/blixard/errors.py src/blixard/system/installation.py /source/blixard/
+COPY src/blixard/errors.py /source/blixard/
+COPY src/blixard/system/installation.py /source/blixard/system/
 COPY src/blixard/core/cluster/binding.py /source/blixard/core/cluster/
 RUN BLIXARD_CACHE=/cache PYTHONPATH=/source /venv/bin/python -m blixard.core.cluster.binding \
     && mkdir /wheels && cp /cache/native/wheels/*/*.whl /wheels/

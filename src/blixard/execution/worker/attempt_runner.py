@@ -117,7 +117,7 @@ class AttemptRunner:
     def _pin_image_ready(self, held: HeldAttempt) -> bool:
         try:
             return self._get_images().pin_ready(held)
-        except BlixardError, OSError:  # ``execute`` will hit the same error and report it.
+        except Exception:  # noqa: BLE001 -- ``execute`` will hit the same error and report it.
             return False
 
     async def execute(self, held: HeldAttempt) -> Outcome:

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from blixard.domain.grants import Grants
+from blixard.domain.image import Image
 from blixard.domain.network.host import PIP
 from blixard.domain.requirements import Isolation
 from blixard.domain.spec import JobSpec
@@ -69,3 +70,15 @@ async def test_both_paths_run_the_same_execution(tmp_path):
     ordinary, fast = executions
     assert fast == ordinary
     assert fast.spec.environment.items() >= {"KEY": "value", "PIP_RETRIES": "1", "UV_HTTP_RETRIES": "5"}.items()
+
+
+async def test_an_unexpected_error_from_the_images_costs_one_job_only(tmp_path):
+    def create_images():
+        raise ModuleNotFoundError("an installer has removed it")
+
+    gateway = FakeGateway()
+    async with running(tmp_path, gateway, BulkFakeBackend(), create_images=create_images):
+        gateway.submit("bad", spec=msgspec.structs.replace(command_spec(), image=Image(python="3.11")))
+        gateway.submit("good")
+        await gateway.until_ended("bad", "good")
+    assert (gateway.kind("bad"), gateway.kind("good")) == ("lost", "completed")

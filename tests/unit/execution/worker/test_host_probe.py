@@ -72,6 +72,20 @@ async def test_the_probe_decides_who_is_blamed(tmp_path, monkeypatch, cause, out
         assert (gateway.kind("a"), rig.worker.is_ready()) == (reported, not cause)
 
 
+async def test_a_stopping_worker_probes_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(host_probe, "write_probe_file", lambda _: FULL)
+    gateway = FakeGateway()
+
+    def fail_while_stopping(*_):
+        rig.worker.stop()
+        return UNSAVED
+
+    async with running(tmp_path, gateway, FakeBackend(script=fail_while_stopping)) as rig:
+        gateway.submit("a")
+        await gateway.until_ended("a")
+    assert gateway.kind("a") == "lost"
+
+
 async def test_an_unhealthy_worker_releases_only_unstarted_jobs(tmp_path, monkeypatch):
     monkeypatch.setattr(host_probe, "HEALTHY_INTERVAL", 0.01)
     gateway = FakeGateway()

@@ -392,7 +392,10 @@ def _missing_module_hint(error: ModuleNotFoundError, name: str, root: str | None
             "directory)"
         )
     if name == "blixard":
-        return "a job in a virtual machine has Blixard's SDK and adapters, but not its server or store"
+        return (
+            "a job in a virtual machine has Blixard's SDK and adapters, but not its server or store; elsewhere, "
+            "check the module's name and the worker's installation of Blixard"
+        )
     own = "your own files are uploaded if the job's file imports them, or with --include (in Python: include=[…])"
     if root is not None and any(os.path.exists(os.path.join(root, part, name)) for part in ("", ELSEWHERE)):
         return own
